@@ -1,9 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The handling of due schedules.
+"""Starting of scheduled scans, and the history of each schedule.
 
-Each time a schedule is due (a firing), it adds a history row and starts at most one run. The history is keyed
-by schedule and scheduled time, so a firing that is delivered twice is processed once. Lock order: the
-schedule, then its open runs.
+A "firing" is one time at which a schedule is due, such as today at 02:00. Each firing adds a history row and
+starts at most one run. The history is keyed by schedule and scheduled time, so a firing that Temporal
+delivers twice is processed once.
+
+Lock order: the schedule, then its unfinished runs.
 """
 
 from collections.abc import Sequence
@@ -132,10 +134,12 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
-    """Record that a schedule was due, and start its scan run unless it is paused or an earlier run blocks it.
+    """Start the scan run of a schedule that is due, and record the outcome in the schedule's history.
 
-    Repeating the call has no effect if that scheduled time already started a run or was skipped. If it was
-    missed, or is waiting for an earlier run to end, it is evaluated again.
+    No run starts if the schedule is paused, or if its overlap policy forbids a second unfinished run.
+
+    A repeated call for the same scheduled time has no effect if the recorded outcome is `RAN` or `SKIPPED`.
+    After any other outcome, the call tries again to start the run.
     """
     key = {"schedule_id": firing.schedule_id, "due_at": firing.due_at}
     # FOR UPDATE would deadlock: a transaction that updates a run twice rechecks its key to the schedule.
@@ -194,19 +198,17 @@ async def list_firings(
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of schedules that missed a start time and are now too late to run it.
-
-    Uses the index `schedules_expected`.
-    """
+    """Return one page of ids of schedules that missed a start time by too much to start a late run."""
+    # Uses the index schedules_expected.
     return await query.fetch_values(conn, _OVERDUE, after, limit)
 
 
 async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
-    """Record as missed the times at which these schedules were due and that are now too late to run.
+    """Add a "missed" entry to each schedule's history for every start time that is too old to run late.
 
-    Each schedule that missed a time is also queued to be copied to Temporal again, in case Temporal's copy is
-    lost or wrong. Returns `schedule_ids` unchanged. Idempotent.
+    Returns `schedule_ids` unchanged. Idempotent.
     """
+    # Temporal's copy of a schedule that missed a time may be lost or wrong, so the schedule is copied again.
     events, to_sync = [], []
     for record in await conn.fetch(_LOCK_OVERDUE, schedule_ids):
         schedule = query.to_row(record, ScheduleRow)
@@ -225,9 +227,9 @@ async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[
 
 
 async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[datetime]) -> list[Envelope]:
-    """Record as missed those scheduled `times` that are not yet in the schedule's history.
+    """Add a "missed" entry to the schedule's history for each of `times` that has no entry yet.
 
-    Returns a list with one `scan.schedule.missed` event, or an empty list if nothing was recorded.
+    Returns a list with one `scan.schedule.missed` event, or an empty list if nothing was added.
     """
     rows = await conn.fetch(_INSERT_MISSED, schedule.id, schedule.workspace_id, times, _MISSED_REASON)
     if not (missed := sorted(row["due_at"].isoformat() for row in rows)):
@@ -255,9 +257,9 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Handle the recent times at which a schedule was due but Temporal did not trigger it. Idempotent.
+    """Start a schedule's scans late, for recent start times at which Temporal did not trigger it.
 
-    Each is processed as if it had been triggered on time, or recorded as missed if `is_paused_in_temporal`.
+    If `is_paused_in_temporal` is true, the times are recorded as missed instead. Idempotent.
     """
     lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
     schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)
@@ -276,10 +278,9 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
     """Queue requests to copy these schedules from the database to Temporal again.
 
-    A schedule that is deleted or missing in the database is deleted in Temporal. A due schedule may have a
-    workflow that waits for its previous run to end. A request to start that workflow is queued too, in case
-    Temporal lost it.
+    If a schedule is deleted or missing in the database, its copy in Temporal is deleted.
     """
+    # Also restart the workflows that wait for a schedule's previous run, in case Temporal lost them.
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(
         _IS_BUFFERED, query.any_of(schedule_firings.c.schedule_id, schedule_ids)
@@ -292,10 +293,10 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
 ) -> FiringRow:
-    """Trigger a schedule directly, rather than through Temporal, and return the record of the outcome.
+    """Trigger a schedule directly, rather than through Temporal, and return the new history entry.
 
-    `due_at` is the scheduled time. If the scan must wait for the schedule's previous run to end, a workflow
-    is queued that waits and then starts it.
+    `due_at` is the scheduled time. If the scan must wait for the schedule's previous run to end, this
+    requests a workflow that does the waiting and then starts the scan.
     """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)

@@ -3,10 +3,10 @@
 Cron expressions are parsed here and passed to Temporal field by field, so that both compute the same times.
 Day of month and day of week cannot be combined, because cron implementations disagree on the meaning.
 
-At daylight saving changes, a schedule with specific hours fires once for each of its local times: a skipped
-time moves forward with the clock (02:30 becomes 03:30), and a repeated time fires on its first occurrence
-(RFC 5545 §3.3.5). A schedule for every hour keeps firing in every elapsed hour. Temporal does not follow
-these rules, so the `firings` module ignores the times that Temporal repeats and adds those that it omits.
+Daylight saving changes are handled as in RFC 5545 §3.3.5. If the clocks skip 02:30, a schedule for 02:30
+fires at 03:30. If 02:30 occurs twice, the schedule fires only the first time. An hourly schedule fires in
+every elapsed hour. Temporal does not follow these rules, so the `firings` module ignores Temporal's extra
+triggers and adds the missing ones.
 """
 
 import re
@@ -50,7 +50,7 @@ _SHORTHANDS: Final = {
 
 
 class Overlap(StrEnum):
-    """What a schedule does when it is due while its previous run is still open."""
+    """What a schedule does when it is due while its previous run is still unfinished."""
 
     SKIP = "skip"
     BUFFER_ONE = "buffer_one"
@@ -105,9 +105,9 @@ class ScheduleTiming:
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def normalize(self, due_at: datetime) -> datetime:
-        """Return the scheduled time `due_at`, adjusted so that a schedule fires once when clocks go back.
+        """Adjust the scheduled time `due_at`, so that a schedule fires only once when the clocks go back.
 
-        The second occurrence of a repeated local time is replaced by the first.
+        For example, if 02:30 occurs twice in one night, the second 02:30 is replaced by the first.
         """
         local = due_at.astimezone(ZoneInfo(self.time_zone))
         if not local.fold or self.calendar is None or self.calendar.is_hourly:
@@ -269,7 +269,8 @@ class FiringDecision:
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
     """Decide whether a due schedule starts a run, is skipped or waits for its earlier runs to end.
 
-    `waiting` is the number of other scheduled times that are already waiting.
+    `open_runs` counts the schedule's unfinished runs. `waiting` counts its earlier starts that are still
+    waiting for those runs to end.
     """
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")

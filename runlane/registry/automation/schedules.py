@@ -38,7 +38,7 @@ ORDERS: Final[Orders] = {"created_at": (schedules.c.id,), "name": (schedules.c.n
 
 @dataclass(frozen=True, slots=True)
 class NewSchedule:
-    """A request to create a schedule. `run` has the settings of its scans, and `spec` their timing."""
+    """A request to create a schedule. `run` says what to scan and how, and `spec` says when."""
 
     workspace_id: UUID
     name: str
@@ -129,9 +129,8 @@ async def update_schedule(
 ) -> ScheduleRow:
     """Update a schedule without affecting the runs that it has already started.
 
-    If a start is waiting for the schedule's previous run to end, the new settings apply to it. A change of
-    timing applies from now on; starts that were overdue under the old timing are dropped without being
-    reported as missed.
+    A scan that is still waiting for the schedule's previous run to end uses the new settings. If the timing
+    changes, overdue start times of the old timing are dropped and not reported as missed.
 
     Raises:
         NotFound: `schedule.not_found`.
@@ -195,7 +194,7 @@ async def list_schedules(conn: Connection, workspace_id: UUID, page: PageRequest
 
 
 async def list_all_schedules(conn: Connection) -> list[ScheduleRow]:
-    """Return the undeleted schedules of all workspaces, for comparison with those in Temporal."""
+    """Return the schedules of all workspaces, except deleted ones, for comparison with Temporal's copies."""
     return await query.fetch_all(conn, LIVE_SCHEDULES, ScheduleRow)
 
 
@@ -211,9 +210,9 @@ async def get_schedule(
 
 
 async def set_expected_firing(conn: Connection, schedule_id: UUID, due_at: datetime | None) -> None:
-    """Store the next time at which a schedule is expected to fire.
+    """Store the next time at which a schedule is due to start a scan.
 
-    Periodic maintenance reports the schedule as missed if that time passes without a firing.
+    Periodic maintenance uses this time to detect that Temporal has failed to trigger the schedule.
     """
     await query.execute(conn, update(schedules).filter_by(id=schedule_id).values(expected_at=due_at))
 
@@ -223,9 +222,9 @@ async def lock_desired_schedules(
 ) -> dict[UUID, DesiredSchedule]:
     """Lock these schedules and return, by id, the state that each should have in Temporal.
 
-    Schedules that another process has locked are omitted, because if two processes wrote to Temporal at once,
-    the older state could win.
+    A schedule is omitted if another process has locked it.
     """
+    # Without the lock, two processes could write to Temporal at once, and the older state could win.
     locked = [key for key in sorted(set(schedule_ids)) if await locks.try_lock(conn, f"schedule/{key}")]
     if not locked:
         return {}

@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Runs that are triggered by events.
+"""Starting of scan runs in response to events, such as the creation of a target.
 
-Matching events are queued (see `definitions.trigger_queue`) and collected for a short time, so that importing
-thousands of targets starts one run per definition. After the delay, a background task removes the events from
-the queue and starts the run in one transaction. It retries while the workspace has its maximum number of open
-runs.
+The events are first collected in a queue for a short time (see `definitions.trigger_queue`). Importing
+thousands of targets therefore starts one run per scan definition, not thousands. A background task then
+removes the events from the queue and starts the run in one transaction. If the workspace already has its
+maximum number of unfinished runs, the task retries later.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ HOP_LIMIT: Final = "hop_limit"
 
 
 class _TriggerKey(NamedTuple):
-    """A key for grouping queued events, such that the events with the same key trigger a single run."""
+    """The values by which queued events are grouped. Each group of events starts one scan run."""
 
     definition_id: UUID
     hops: int
@@ -104,19 +104,24 @@ WHERE {TRIGGER_EVENT_SQL} = dequeued.event
 
 
 async def create_trigger_commands(conn: Connection) -> None:
-    """Schedule the delayed start of a run for each group of queued trigger events. Idempotent.
+    """Schedule a scan run to start for each group of queued events that trigger the same scan. Idempotent.
 
-    Indexes: `workflow_definitions_triggered`, `pending_triggers_by_definition`, `pending_triggers_project`.
+    The run is due `DEBOUNCE_S` seconds after the group's first event, so that later events can join it.
     """
+    # Uses the indexes workflow_definitions_triggered, pending_triggers_by_definition and
+    # pending_triggers_project.
     await conn.execute(_CREATE_COMMANDS)
     await conn.execute(_CREATE_PROJECT_COMMANDS)
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
-    """Start one scan run for a group of queued events that trigger it, and return the run's id.
+    """Start the scan run that a group of queued events has triggered, and remove the events from the queue.
 
-    `payload` identifies the group, whose events are removed from the queue. Returns None if the scan
-    definition or the events no longer exist, or if too many runs in a row have triggered one another.
+    `payload` identifies the group.
+
+    Returns:
+        The run's id. None if the scan definition or the events no longer exist. Also None if a chain of runs,
+        each triggered by the one before, has become too long.
 
     Raises:
         Conflict: `run.too_many_open`. Retry later.
@@ -147,9 +152,10 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
-    """Delete the queued events that were to trigger a scan run, after `error` showed that it cannot start.
+    """Delete a group of queued events because the scan run that they triggered cannot start.
 
-    Emits `workflow.trigger.stopped`, unless the error is only that there was no target to scan.
+    `error` says why the run was refused. Emits `workflow.trigger.stopped`, unless the reason is that there
+    was no target to scan.
     """
     await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
 

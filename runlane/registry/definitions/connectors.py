@@ -1,8 +1,8 @@
-"""Registration of connectors: container images that a workspace or the platform adds as tools.
+"""Registration of connectors, which are scan tools packaged as container images.
 
-A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are created, dispatched and
-claimed like any others. If the platform later adds a connector with the same slug as a workspace's, that
-workspace keeps using its own.
+A connector belongs to one workspace or is shared by all. It has a `connectors` row for its manifest. It also
+has a `tools` row, so its jobs are handled like those of a built-in tool. If a shared connector and a
+workspace's own have the same slug, the workspace uses its own.
 """
 
 from collections.abc import Collection, Mapping
@@ -35,10 +35,7 @@ class NewConnector:
 
     @property
     def tool_id(self) -> str:
-        """The connector's globally unique tool id.
-
-        Its slug is not enough, as workspaces may use the same one.
-        """
+        """The connector's globally unique tool id. Its slug is unique only within a workspace."""
         slug = self.manifest.slug
         return slug if self.workspace_id is None else f"{slug}_{self.workspace_id.hex[-12:]}"
 
@@ -78,9 +75,9 @@ _HINT: Final = "See `runlane connector list`."
 
 
 async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:
-    """Register a containerized scan tool, or replace its manifest for jobs that have not started yet.
+    """Register a containerized scan tool (connector), or replace its manifest. Idempotent.
 
-    Idempotent. A disabled connector stays disabled.
+    A new manifest applies only to jobs that have not started yet. A disabled connector stays disabled.
 
     Raises:
         Conflict: `connector.taken` if the slug is in use; `connector.changed_kind` if the category or input
@@ -119,8 +116,7 @@ async def set_connector_enabled(
 ) -> ConnectorRow:
     """Enable or disable a containerized scan tool (connector). Idempotent.
 
-    The unfinished runs that use the tool are signaled to notice the change. Jobs that are already running are
-    not stopped.
+    The change also applies to unfinished runs that use the tool, but running jobs are not stopped.
 
     Raises:
         NotFound: `connector.not_found`, also if a workspace tries to change a tool that all workspaces share.

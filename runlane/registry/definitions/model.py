@@ -1,8 +1,11 @@
-"""Parsing and validation of workflow definitions: the step graph of a run and the events that trigger it.
+"""Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
-Format: `{name, on?, jobs: {id: {name?, run, needs?, config?, config_profile?, tolerance?}}}` as JSON or YAML.
-An entry of `on` is an event name, or an object with `event` and filters; an event must match at least one
-value of every filter. Validation reports all errors at once, each with its path.
+A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, jobs: {id: {name?, run,
+needs?, config?, config_profile?, tolerance?}}}`.
+
+Each entry of `on` is an event name, or an object with `event` and filters such as `tags`. A filter is a list
+of values, and an event must match one value of every filter. Validation reports all errors at once, each with
+its path in the document.
 """
 
 import re
@@ -265,10 +268,10 @@ class Definition:
         return Definition(self.name, tuple(_check_options_size(steps)))
 
     def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
-        """Return a copy in which each step's config profile (a named set of options) is expanded.
+        """Return a copy of this scan definition with the options of each step's config profile filled in.
 
-        `options` maps `(tool id, profile name)` to the profile's options. A step's own options take
-        precedence.
+        A config profile is a saved, named set of tool options. `options` maps `(tool id, profile name)` to
+        the profile's options. A step's own options take precedence.
 
         Raises:
             Invalid: The combined options are too large (`definition.too_large`).
@@ -286,7 +289,7 @@ class Definition:
         return Definition(self.name, tuple(_check_options_size(steps)), self.on)
 
     def dependents(self, step_id: str) -> frozenset[str]:
-        """Return the steps that depend on this one, directly or transitively."""
+        """Return the steps that depend on the given step, directly or transitively."""
         found = {step_id}
         while more := {s.step_id for s in self.steps if found & set(s.needs)} - found:
             found |= more
@@ -314,9 +317,9 @@ def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[st
 def validate_options(
     tool_id: str, options: Mapping[str, object], connector: Connector | None = None, path: str = "options"
 ) -> dict[str, str]:
-    """Validate a tool's options, and return an error message for each invalid option or literal credential.
+    """Validate a tool's options, and return error messages by option path. Each path starts with `path`.
 
-    The keys are the options' paths in the document, starting with `path`.
+    An option that contains a credential in plain text is an error too.
     """
     # Other messages may quote the value, so an option with a credential gets only that error.
     errors = {
@@ -328,9 +331,9 @@ def validate_options(
 
 
 def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
-    """Return the names of the tools in an unvalidated scan definition that are not built in.
+    """Return the tool names in a raw scan definition that do not belong to built-in tools.
 
-    They may be the slugs of containerized tools (connectors).
+    The caller can look them up as the slugs of containerized tools (connectors).
     """
     tools = (step.get("run") for step in _raw_steps(document).values())
     return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
@@ -341,7 +344,7 @@ def parse_definition(
 ) -> Definition:
     """Parse and validate a scan definition.
 
-    `connectors` has the containerized tools that its steps may use, by slug.
+    `connectors` maps slugs to the containerized tools that the definition's steps may use.
 
     Raises:
         Invalid: `definition.invalid`, with one entry in `fields` per error, or `definition.inline_secret` if
@@ -401,7 +404,7 @@ def _tool_errors(
 
 
 def _inline_secrets(value: object, path: str) -> Iterator[str]:
-    """Yield the paths of options that contain a literal credential, recognized by its key or format."""
+    """Yield the path of each option whose name or value looks like a credential in plain text."""
     left = [(path, value)]
     while left:
         path, value = left.pop()

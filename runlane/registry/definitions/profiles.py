@@ -121,7 +121,9 @@ async def list_profiles(conn: Connection, workspace_id: UUID, page: PageRequest)
 
 
 async def with_profiles(conn: Connection, workspace_id: UUID, definition: Definition) -> Definition:
-    """Return a scan definition in which each step has the tool options of the config profile it names.
+    """Return a copy of a scan definition with the options of each step's config profile filled in.
+
+    A config profile is a saved, named set of tool options, to which a step can refer by name.
 
     Raises:
         Invalid: `config_profile.unknown`, listing every step whose profile is missing;

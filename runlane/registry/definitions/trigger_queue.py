@@ -27,10 +27,11 @@ TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
 
 
 def filter_matches_sql(key: str, value: str) -> str:
-    """Build a SQL condition for whether an event passes one filter of a scan's event trigger.
+    """Build a SQL condition for whether an event passes one filter of a trigger that starts a scan.
 
-    It is true if the trigger's JSON, which the query must provide as `o.entry`, has no list named `key`, or
-    if that list contains the SQL expression `value`.
+    `key` names the filter, and `value` is a SQL expression for the event's value. For example, with the key
+    `severity`, the trigger `{"severity": ["high"]}` accepts only the value `high`. A trigger without that key
+    accepts any value. The query must provide the trigger's JSON as `o.entry`.
     """
     return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
 
@@ -83,9 +84,10 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Queue `event` for each of these targets, to start the saved scans that are triggered by that event.
+    """Queue `event` once per target, for each saved scan that is configured to start on that event.
 
-    A run can cause an event that triggers another run. `hops` is the number of runs in such a chain so far.
+    Runs can trigger one another through events. `hops` is the number of runs in the chain that led to this
+    event, and is used to stop endless loops.
     """
     if target_ids:
         nulls = [None] * len(target_ids)
@@ -96,7 +98,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Queue events about a run's discoveries, such as new hosts, to start the scans that these trigger."""
+    """Queue a run's discovery events, such as a new host, for the saved scans that start on such events."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return
@@ -109,9 +111,9 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue `event`, which reports that a run ended, for each scan definition that the event triggers.
+    """Queue the event that a run has ended, for each saved scan that is configured to start on that event.
 
-    One entry is queued for each target of the run.
+    The event is queued once for each target of the ended run.
     """
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 

@@ -1,9 +1,10 @@
-"""Rotation of scan workers' tokens.
+"""Rotation of scan workers' authentication tokens.
 
-The heartbeat response tells a worker that a rotation is due. The digest of its new token is kept in
-`next_digest` until the token is first used, so a lost response is harmless: the worker repeats the request
-with the old token. After the switch, the old token stays valid for `OVERLAP_S`, but cannot be used to
-register a process or to request another token.
+1. A heartbeat response tells the worker to request a new token.
+2. The API issues one and stores its digest in `next_digest`. The old token still works, so the worker can
+   repeat the request if the response is lost.
+3. The new token becomes current when the worker first uses it. The old token stays valid for `OVERLAP_S` more
+   seconds, but cannot be used to register a process or to request another token.
 """
 
 from datetime import datetime, timedelta
@@ -80,8 +81,8 @@ async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) 
 async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_days: int) -> str:
     """Issue a new authentication token to a scan worker.
 
-    The worker's current token stays current until the new one is first used. If this is called again before
-    then, only the latest new token is valid.
+    The new token replaces the old one when the worker first uses it. If the worker requests another token
+    before then, the unused one becomes invalid.
 
     Raises:
         Unauthenticated: `worker.token`, if the presented token has been replaced.

@@ -1,7 +1,7 @@
-"""The time of each scan worker's last task queue poll, recorded by the proxy to Temporal (gateway).
+"""Records of when each scan worker last polled its Temporal task queues.
 
-A worker can send heartbeats while its polling connection is dead. `runlane.maintenance.workers` uses these
-records to distinguish it from an idle worker.
+The gateway, which is the workers' proxy to Temporal, writes these records. `runlane.maintenance.workers`
+reads them to detect a worker that still sends heartbeats but has stopped polling.
 """
 
 from collections.abc import Collection
@@ -49,9 +49,11 @@ class WorkerPoll:
 async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
     """Record that scan workers are polling these Temporal task queues.
 
-    A worker that was flagged as `not_polling` some queues loses the flag once it has polled all of them. Call
-    this outside a transaction, so that only one worker's row is locked at a time and concurrent calls cannot
-    deadlock.
+    A worker's `not_polling` flag is cleared once the worker has polled every queue that it had stopped
+    polling.
+
+    Call this outside a transaction. Only one worker's row is then locked at a time, so concurrent calls
+    cannot deadlock.
     """
     if not polls:
         return
@@ -65,7 +67,7 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
     """Record that a gateway (the workers' proxy to Temporal) has run without failure for `healthy_s` seconds.
 
-    A worker is flagged for not polling only if some gateway was healthy and so would have seen its polls.
+    This record prevents workers from being flagged as not polling when the gateways themselves were down.
     """
     now = query.clock_timestamp()
     values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}

@@ -1,14 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Tracking of which scan workers are online, which were lost, and when servers were unavailable.
+"""Tracking of which scan workers are online, which have died, and when PostgreSQL or Temporal was down.
 
 Each worker keeps a streaming HTTP request, its "control stream", open to one API replica. `stream_seen_at` is
-the last activity on that stream, or NULL while it is broken. A worker goes offline when its stream breaks and
-is not reopened, or when no replica has confirmed the stream for a while. A replica shutting down does not by
-itself disconnect a worker. A worker that was taken offline for not polling its task queues comes back online
-when it polls again.
+the time of the stream's last activity, or NULL while the stream is broken. A worker goes offline if its
+stream breaks and is not reopened, or if no replica has reported the stream as open for a while. A replica's
+shutdown alone does not take a worker offline. If a worker was taken offline for not polling its task queues,
+it comes back online when it polls again.
 
-Lost workers are recorded to detect poison jobs, which crash the workers that run them. A job is not blamed
-for a worker that was lost around the time of a server outage, or together with many other workers.
+Worker deaths are recorded in order to detect jobs that crash workers. A job is not blamed if its worker died
+around the time of a PostgreSQL or Temporal outage, or together with many other workers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -120,9 +120,10 @@ async def record_losses(conn: Connection, worker_ids: Sequence[UUID]) -> None:
 
 
 async def handle_lost_workers(conn: Connection, rows: Sequence[Record], reason: LossReason) -> list[UUID]:
-    """Record that scan workers were lost, have their jobs requeued, and return the workers' ids.
+    """Record that these scan workers died or disconnected, and signal workflows to requeue their jobs.
 
-    The caller has just marked them as offline. Each row has the columns of `workers`, plus `gone_at`.
+    The caller must already have marked the workers as offline. Each of `rows` has the columns of `workers`,
+    plus `gone_at`. Returns the workers' ids.
     """
     worker_ids = [row["id"] for row in rows]
     await record_losses(conn, worker_ids)
@@ -171,10 +172,10 @@ async def end_outages(conn: Connection, server: str) -> None:
 
 
 async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> bool:
-    """Record that a scan worker has opened its connection for receiving commands from the API `replica`.
+    """Record that a scan worker has connected to the API process `replica` in order to receive commands.
 
-    `incarnation` identifies one start of the worker process. Returns False if that process has been replaced,
-    or the worker was revoked or deleted.
+    `incarnation` is the id of the worker's process. Returns False if a newer process has replaced it, or if
+    the worker was revoked or deleted.
     """
     is_back = status_in(workers, WorkerStatus.OFFLINE) & (func.cardinality(workers.c.not_polling) == 0)
     statement = (
@@ -213,7 +214,8 @@ async def close_stream(conn: Connection, worker_id: UUID, incarnation: UUID, rep
 async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUID) -> bool:
     """Mark a scan worker as offline and requeue its jobs, if its connection to the API is still broken.
 
-    Returns False if it has reconnected, has restarted (with a new `incarnation`) or is already offline.
+    `incarnation` is the id of the worker process that lost the connection. Returns False if the worker has
+    since reconnected or restarted, or is already offline.
 
     Source: job registry specification, "When something goes wrong".
     """
@@ -222,7 +224,10 @@ async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUI
 
 
 async def disconnect_silent(conn: Connection, silent_s: float) -> list[UUID]:
-    """Take offline the workers whose connection has been silent for `silent_s` seconds. Return their ids."""
+    """Mark workers as offline if their API connection has been silent for `silent_s` seconds.
+
+    Returns the ids of those workers.
+    """
     last_contact = func.greatest(workers.c.heartbeat_at, workers.c.joined_at)
     is_silent = func.coalesce(workers.c.stream_seen_at, last_contact) < _NOW - timedelta(seconds=silent_s)
     statement = _DISCONNECT.where(workers.c.deleted_at.is_(None), is_silent)
@@ -249,5 +254,8 @@ async def notify_workers(conn: Connection, rows: Sequence[Record]) -> None:
 
 
 async def send_control_message(conn: Connection, message: dict[str, object]) -> None:
-    """Send a message to a scan worker by notifying all API replicas when the transaction commits."""
+    """Send a message to a scan worker when the transaction commits.
+
+    The message goes to all API processes by NOTIFY. The process that the worker is connected to forwards it.
+    """
     await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, orjson.dumps(message).decode())))

@@ -1,13 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Routing of jobs to task queues, and rerouting when workers come and go.
+"""Routing of jobs to Temporal task queues, and rerouting when workers come and go.
 
-There are three classes of workers: a workspace's own, those in each of its internal networks, and those
-shared by all workspaces. Each class has one task queue per toolset (group of tools). Shared workers run in
-the platform's network, so they never receive jobs marked `workspace_workers_only`.
+A worker serves one workspace, one internal network of a workspace, or all workspaces (a shared worker). Each
+such pool of workers has one task queue per toolset (group of tools). Shared workers run in the platform's
+network, so they never receive jobs marked `workspace_workers_only`.
 
-If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, each
-workflow that has a batch of jobs on that queue is signaled to send the jobs to another queue. The jobs are
-first removed from their batch; only then does the workflow stop waiting for the batch's activity.
+If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, the
+workflows with jobs on that queue are signaled to send them to another queue.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -70,7 +69,7 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Signal the workflows of blocked scan runs that these newly online workers may be able to serve.
+    """Wake the workflows of stalled scan runs that may be able to use these newly online workers.
 
     Returns the number of signals queued.
     """
@@ -78,18 +77,20 @@ async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) 
 
 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Signal the workflows that have jobs on task queues that nobody polls now that these workers left.
+    """Wake the workflows whose jobs are stuck on a task queue because its last worker has left.
 
-    Returns the number of signals queued.
+    `worker_ids` are the workers that left. Returns the number of signals queued.
     """
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
 async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows whose jobs are running on, or can only run on, these lost or revoked workers.
+    """Signal workflows to requeue their jobs after these scan workers have died or been revoked.
 
-    Returns the number of signals queued. Call this only once per transaction: each call locks run rows in
-    order, so two calls could deadlock.
+    A workflow is signaled if it has jobs running on one of the workers, or waiting on a task queue that now
+    has no worker. Returns the number of signals queued.
+
+    Call this only once per transaction. Each call locks runs in order, so two calls could deadlock.
     """
     return await _nudge(conn, _LOST, worker_ids)
 
@@ -145,9 +146,11 @@ WHERE zone_id <> ALL($3::uuid[])
 class Routes:
     """The task queues that can receive a workspace's jobs for one group of tools (toolset).
 
-    `slots` has the number of job batches that the online workers can run at once. Its key is `("shared",
-    None)` for the workers that all workspaces share, and `("workspace", internal network id or None)` for the
-    workspace's own.
+    `slots` maps each pool of online workers to the number of job batches that it can run at once. The keys:
+
+    - `("shared", None)`: the workers that all workspaces share.
+    - `("workspace", network id)`: the workspace's own workers in that internal network.
+    - `("workspace", None)`: the workspace's other workers.
     """
 
     workspace_id: UUID
@@ -161,10 +164,13 @@ class Routes:
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The ids of the zones for which a suitable scan worker is online.
+        """The ids of the zones that have an online scan worker.
 
-        A zone says which workers a job needs. It is an internal network's id, `WORKSPACE_ONLY` for the
-        workspace's own workers, or `NO_NETWORK` if shared workers may run the job too.
+        A job's zone says which workers may run it. The zone is one of:
+
+        - An internal network's id: only the workers in that network.
+        - `WORKSPACE_ONLY`: only the workspace's own workers.
+        - `NO_NETWORK`: the workspace's own workers or those that all workspaces share.
         """
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
@@ -181,11 +187,11 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue for a group of jobs, and how many batches its workers can run at once.
+        """Return the task queue for some jobs, and how many job batches that queue's workers can run at once.
 
-        `zone` says which workers the jobs need: an internal network's id, `WORKSPACE_ONLY`, or `NO_NETWORK`
-        if shared workers may run them too. Shared workers are chosen only if none of the workspace's own is
-        online.
+        `zone` says which workers may run the jobs. It is an internal network's id, `WORKSPACE_ONLY` for the
+        workspace's own workers, or `NO_NETWORK` to also allow the workers that all workspaces share. Shared
+        workers are chosen only if none of the workspace's own is online.
         """
         network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
@@ -215,10 +221,10 @@ async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, all
 async def recall_stranded_jobs(
     conn: Connection, run_id: UUID, step_id: str, workflow_id: str, routes: Routes, queues: Collection[str]
 ) -> None:
-    """Take a step's pending jobs off those `queues` that no online worker polls, so they can be rerouted.
+    """Take back a step's pending jobs from task queues that have no online worker, so they can be rerouted.
 
-    The jobs are removed from their batches, and the workflow is signaled to stop waiting for those batches'
-    activities. Does nothing if no worker with the step's tool is online at all.
+    Only the task queues in `queues` are checked. The step's workflow is signaled to stop waiting for the
+    activities that were to run the jobs. Does nothing if no online worker could run the step's tool.
     """
     dead = set(queues) - routes.live_queues
     if not dead or not routes.is_served:

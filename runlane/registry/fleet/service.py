@@ -1,10 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Scan worker enrollment, authentication, heartbeats and administration.
 
-A row of `workers` represents a host, and its `incarnation` identifies one start of the worker process. A
-second process with the same token is rejected while the first is alive. Every request names its incarnation,
-so a replaced process cannot act. A `workspace_id` of None means a worker that all workspaces share; no events
-are published about those.
+A row of `workers` represents a host. Its `incarnation` is the id of the current worker process, and changes
+at each restart. Every request includes the incarnation, so requests from an earlier process are rejected. A
+second process with the same token cannot register while the first is alive.
+
+If `workspace_id` is None, all workspaces share the worker, and no events are published about it.
 
 The caller owns the transaction. This module never changes jobs: it signals their workflows to requeue them.
 """
@@ -291,9 +292,9 @@ async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID,
 async def record_heartbeat(
     conn: Connection, worker: Worker, running: Sequence[tuple[UUID, int]], *, is_draining: bool
 ) -> list[tuple[UUID, int]]:
-    """Record a worker's heartbeat, and return the jobs that it must stop because it no longer owns them.
+    """Record a worker's heartbeat, and return the jobs to stop because they are no longer assigned to it.
 
-    Both `running` and the result are lists of `(job id, attempt)` pairs.
+    `running` lists the jobs that the worker is running. It and the result hold `(job id, attempt)` pairs.
     """
     await conn.execute(_RECORD_HEARTBEAT, worker.worker_id, worker.incarnation, is_draining)
     if not running:
@@ -306,10 +307,10 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    Only the workflows whose task queue now has no worker are signaled. Other workflows with jobs on this
-    worker get those jobs back in the worker's activity results. Signaling them before that would make them
-    treat the jobs as lost.
+    If a task queue now has no worker, the workflows with jobs on that queue are signaled to reroute them.
     """
+    # Workflows with jobs running on this worker are not signaled. They get those jobs back in the worker's
+    # activity results, and an earlier signal would make them treat the jobs as lost.
     statement = (
         update(workers)
         .where(workers.c.id == worker.worker_id, workers.c.incarnation == bindparam("current"))
@@ -335,11 +336,12 @@ async def _publish_joined(conn: Connection, worker: Worker) -> None:
 def build_worker_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build an event about a scan worker, and return it in a list.
+    """Return a list with one event about a scan worker, or an empty list if all workspaces share the worker.
 
-    `leaf` is the event's type. `ordinal` makes its id differ from those of similar events about the worker.
-    The list is empty if all workspaces share the worker, because every event must belong to one workspace.
+    `leaf` is the event's type. `ordinal` goes into the event's id, to distinguish repeated events of that
+    type.
     """
+    # Every event must belong to one workspace, and a shared worker has none.
     if worker.workspace_id is None:
         return []
     subject = names.worker_subject(worker.worker_id)
@@ -443,7 +445,7 @@ async def delete_worker(
 async def drain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Stop a scan worker from taking new jobs, even after a restart. Return False if already stopped.
+    """Stop a scan worker from taking new jobs, even after a restart. Return False if it was already drained.
 
     The worker stays connected, but receives no more tasks from Temporal. Raises `NotFound` for an unknown
     worker and `Conflict` for a revoked one.
@@ -454,10 +456,9 @@ async def drain_worker(
 async def undrain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Let a worker that was told to stop taking jobs take them again.
+    """Let a drained scan worker take new jobs again. Return False if the worker was not drained.
 
-    Return False if it had not been stopped. Raises `NotFound` for an unknown worker and `Conflict` for a
-    revoked one.
+    Raises `NotFound` for an unknown worker and `Conflict` for a revoked one.
     """
     # A process that is shutting down sets its status back to draining with its next heartbeat.
     return await _set_drained(conn, workspace_id, worker_id, audit, drained=False)
@@ -470,7 +471,7 @@ async def require_active(conn: Connection, workspace_id: UUID | None, worker_id:
 
 
 def update_worker(workspace_id: UUID | None, worker_id: UUID) -> Update:
-    """Build an UPDATE that matches the worker unless it is deleted or revoked."""
+    """Build an UPDATE statement for a worker's row. The statement skips a deleted or revoked worker."""
     statement = update(workers).filter_by(id=worker_id, workspace_id=workspace_id, deleted_at=None)
     return statement.where(workers.c.status != WorkerStatus.REVOKED)
 
@@ -488,7 +489,7 @@ async def audit_change(
     audit: AuditContext,
     ordinal: str = "",
 ) -> None:
-    """Write an audit event for an operator's action on a worker, unless all workspaces share the worker."""
+    """Write an audit event for an operator's action on a worker. Does nothing for a platform-wide worker."""
     if workspace_id is not None:
         entry = AuditEntry(action, workspace_id, names.worker_subject(worker_id), ordinal)
         await record_audit(conn, audit, entry)

@@ -157,13 +157,12 @@ async def ensure_primary_assets(
 ) -> list[Envelope]:
     """Add the host name or IP addresses of each target to the inventory as assets, if they are missing.
 
-    A domain or IP address gets one asset of the same name, and a CIDR range gets one per address. New assets
-    are dated to the creation of the run `run_id`, because its steps ignore assets that appear after they
-    start.
+    A domain or IP address gets one asset of the same name, and a CIDR range gets one per address.
 
     Returns:
         One event per new asset, for the caller to publish. Empty if `run_id` is None.
     """
+    # New assets get the run's creation time, because a step ignores assets created after its start.
     rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
     if run_id is None:
         return []
@@ -173,10 +172,10 @@ async def ensure_primary_assets(
 async def list_known_names(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> dict[UUID, list[str]]:
-    """Return, by target ID, the known host names of each domain, so that a scan can check they still resolve.
+    """Return the known host names of each domain, by target ID, so that a scan can check that they resolve.
 
-    At most `MAX_KNOWN_NAMES` are returned per target. The least recently seen come first, so that successive
-    scans eventually check them all. Names that no longer existed at the last check come last.
+    Each list has at most `MAX_KNOWN_NAMES` names. The least recently seen come first, so that successive
+    scans eventually check them all. Names that are marked as gone come last.
     """
     rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
@@ -198,10 +197,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Record that the assets on which these jobs found a responding service still exist.
+    """Record that the hosts that these jobs scanned still exist, if one of their services responded.
 
-    This clears an asset's stale mark. An asset that was marked as gone is restored too, but only if it is the
-    very domain or IP address that the user added as a target.
+    This clears each host's `stale_at`. It clears `gone_at` only if the host is itself a scan target, rather
+    than, for example, a subdomain of one.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
@@ -268,10 +267,11 @@ async def _upsert(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
 ) -> None:
-    """Count a missed scan for host names that were not found, and mark them as gone after repeated misses.
+    """Increment `missed` for the host names that these jobs found to no longer exist.
 
-    A name is missed if a job reported it as absent (`absent` lists such names by job ID) or if a complete DNS
-    zone transfer lacks it. It is marked as gone after `MISSES_TO_CLOSE` misses.
+    `absent` lists, by job ID, the names that each job reported as nonexistent. A name also counts if it is
+    not in a complete DNS zone transfer. When `missed` reaches `MISSES_TO_CLOSE`, the name's asset is marked
+    as gone.
     """
     rows: list[tuple[object, ...]] = []
     for job in jobs:

@@ -1,10 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Cascading of closures from an asset or service to its services, URLs, findings and technologies.
+"""Closing of the inventory entries that belong to a vanished host or a closed service.
 
-When an asset is gone or a service is closed, the inventory entries that belong to it are closed too. This is
-checked on every call, not only at the moment of closing, so it also covers entries that a delayed scan result
-adds afterwards. An entry stays open if a scan saw it after its asset or service closed. Reopening an asset or
-service does not reopen its entries: a scan must see each again.
+For example, when a host no longer exists, its services, URLs, findings and technologies are closed too. An
+entry stays open if a scan saw it after its host or service closed. If the host or service comes back, each
+entry stays closed until a scan sees it again.
 """
 
 from collections.abc import Iterable
@@ -83,11 +82,13 @@ RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
 async def cascade_closures(
     conn: Connection, assets: Iterable[tuple[UUID, UUID, UUID]], tracker: MergeTracker
 ) -> None:
-    """Close the services, URLs, findings and technologies of vanished assets and closed services.
+    """Close the services, URLs, findings and technologies that belong to vanished hosts or closed services.
 
-    `assets` lists the assets to examine as `(workspace_id, asset_id, run_id)`. The run is reported as having
-    resolved the asset's findings. The caller must have locked the assets' targets with `lock_subjects`.
+    `assets` lists the hosts to check, as `(workspace_id, asset_id, run_id)`. The `run_id` is used in the
+    events about resolved findings. The caller must have locked the assets' targets with `lock_subjects`.
     """
+    # Hosts and services that closed earlier are checked too, because a delayed scan result may have added
+    # entries to them since.
     runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
     affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []
     if not affected:

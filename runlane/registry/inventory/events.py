@@ -1,10 +1,11 @@
 """Builders for the events that are emitted when scan results change the inventory.
 
-An event's ID is derived from its subject and an "ordinal", a value that distinguishes repeated events about
-that subject, so a retried transaction produces the same IDs. Discovery events use the run ID as their
-ordinal. Close and reopen events use the observation time, because an entry can disappear and return within
-one run. Ports and technologies use their parent's subject, so their ordinals also identify the port or
-technology.
+Event IDs are deterministic, so a retried transaction produces the same IDs. An ID is derived from the event's
+subject, such as an asset, and an "ordinal" that distinguishes repeated events about that subject.
+
+- For a discovery, the ordinal is the run ID.
+- For closing or reopening, it is the observation time, because both can happen within one run.
+- Ports and technologies are not subjects themselves, so their ordinals also name the port or technology.
 """
 
 from collections import Counter
@@ -120,9 +121,11 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
-    """Build the `asset.stale` event, which reports that no scan has seen an asset or parts of it recently.
+    """Build the `asset.stale` event for a host.
 
-    `counts` has the number of rows just marked as stale, by table name.
+    The event reports that no recent scan has seen the host, or some of its services, URLs or findings.
+
+    `counts` maps each table name to the number of the host's rows that were just marked as stale.
     """
     payload = AssetStale(
         asset_id=row.id,
@@ -160,10 +163,10 @@ def port_closed(row: PortChange) -> Envelope:
 
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
-    """Build the discovery and certificate expiry events, if any, for a service that a scan has seen.
+    """Build the events for a service that a scan has just seen. The list is empty if there is no news.
 
-    `row` is returned by the service's upsert. Its flags `is_new`, `is_back` (the service reopened) and
-    `is_expired` (its certificate was first seen expired) determine the events.
+    `row` is the result of the service's upsert. If its `is_new` or `is_back` (reopened) flag is set, there is
+    a discovery event. If `is_expired` is set, there is an event about the expired TLS certificate.
     """
     if not (row["is_new"] or row["is_back"] or row["is_expired"]):
         return []

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Merging of finding records into the `vulnerabilities` table."""
+"""Storage of the vulnerabilities that scans found (findings) in the `vulnerabilities` table."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -118,9 +118,10 @@ _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 
 
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Add the vulnerabilities that these jobs found to the inventory, and resolve those that stay missing.
+    """Add the vulnerabilities that these jobs found to the inventory.
 
-    A finding about a host that its job did not scan is skipped. Credentials in the evidence are redacted.
+    A known finding is marked as resolved once `MISSES_TO_CLOSE` scans in a row no longer find it. A job's
+    findings about hosts that it was not asked to scan are skipped. Credentials in the evidence are redacted.
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)

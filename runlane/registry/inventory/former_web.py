@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Inventory updates for ports that are still open but no longer speak HTTP.
 
-The service loses its HTTP details immediately, so that later steps do not treat it as a web service. Its
-URLs, technologies and findings at URLs count as not found, and are closed after the usual number of scans.
+The service's HTTP details are cleared at once, so that later steps do not treat it as a web service. Its
+URLs, its technologies and the findings at its URLs are closed after `MISSES_TO_CLOSE` such scans.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,11 +44,13 @@ RETURNING o.id, o.asset_id, o.port
 
 
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build an UPDATE that counts a missed scan for rows of `table` whose service no longer speaks HTTP.
+    """Build an UPDATE that increments `missed` in rows of `table` whose service no longer speaks HTTP.
+
+    `missed` counts the scans that did not find the row's entry, such as a URL. When the count reaches `$6`,
+    the timestamp column named by `closed_at` is set.
 
     `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
-    scans' workspace IDs, asset IDs, ports, run IDs and times. `$6` is the number of misses at which a row is
-    closed, by setting the column that `closed_at` names.
+    scans' workspace IDs, asset IDs, ports, run IDs and times.
     """
     return f"""
 UPDATE {table} o SET {assignments}

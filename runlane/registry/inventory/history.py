@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """A record of what each scan run saw, and the differences between runs.
 
-The inventory tables hold only the current state. `run_observations` records the assets, services and findings
-that each run saw, and those that it was the first to miss. An entry that a run did not check has no row, so
-an unreachable host or a narrower port list never looks like a change.
+The inventory tables hold only the current state. The `run_observations` table adds a row for each asset,
+service or finding that a run saw, or found to have disappeared since the previous scan. There is no row for
+anything that the run did not check, so an unreachable host or a shorter port list never looks like a change.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -40,8 +40,8 @@ class EntryKind(StrEnum):
 class ChangeType(StrEnum):
     """The way in which an asset, service or finding changed between scans.
 
-    `gone` is reported as soon as one scan no longer finds the asset, service or finding. The inventory itself
-    marks it as closed only after a second such scan.
+    An entry is reported as `gone` after one scan fails to find it, although the inventory closes the entry
+    only after two such scans.
     """
 
     NEW = "new"
@@ -170,9 +170,9 @@ async def _record_with_assets(
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    """Record in the scan history the assets, services and findings that these jobs first found missing.
+    """Record in the scan history which assets, services and findings have disappeared since the last scan.
 
-    Call this after the jobs' results have been written to the inventory tables.
+    Call this after the results of `jobs` have been written to the inventory tables.
     """
     await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
 
@@ -208,7 +208,7 @@ WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
 
 
 async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
-    """Count the open findings from earlier scans of a run's targets that this run did not check."""
+    """Count the older, unresolved findings on a run's targets that the run did not check again."""
     return int(await conn.fetchval(_UNCHECKED, workspace_id, run_id))
 
 
@@ -230,10 +230,11 @@ LIMIT 1
 
 
 def _state_sql(run: str, until: str, other_run: str) -> str:
-    """Build a subquery for the state of an asset, service or finding (`e.entry_id`) as of the run `run`.
+    """Build a subquery for what the run `run` knew about the asset, service or finding `e.entry_id`.
 
-    It selects that run's own observation. If there is none, it selects the latest observation up to the time
-    `until` by any run except `other_run`. All three arguments are SQL expressions.
+    The subquery selects that run's row of `run_observations`. If the run has no such row, the latest row up
+    to the time `until` is used instead, ignoring the rows of `other_run`. All three arguments are SQL
+    expressions.
     """
     return f"""
   SELECT * FROM (
@@ -268,8 +269,8 @@ async def diff_run(
 ) -> RunDiff:
     """Return the assets, services and findings that a scan run found to be new, changed or gone.
 
-    By default, each one that the run checked is compared with what the last scan before it saw. With
-    `base_run_id`, the state at the older of the two runs is compared with the state at the newer one.
+    By default, each entry that the run checked is compared with the previous scan of that entry. If
+    `base_run_id` is given, the two runs are compared instead, from the older to the newer.
 
     Raises:
         NotFound: `run.not_found`.

@@ -43,18 +43,18 @@ async def merge(
 ) -> dict[UUID, MergeSummary]:
     """Update the inventory of assets, services and findings from the results of finished scan jobs.
 
-    All jobs must be of one tool `category`, such as port scanning, but may belong to any runs and workspaces.
-    Their order does not matter, because the most recent observation wins. An inventory entry that two
-    consecutive scans find absent is closed, together with the entries that belong to it. Events are passed to
-    `publish` in chunks.
+    All jobs must be of one tool `category`, such as port scanning. They may belong to any runs and workspaces
+    and be in any order, because the most recent observation wins. An entry, such as a service, is closed when
+    two scans in a row no longer find it. Events are passed to `publish` in chunks.
 
-    The caller owns the transaction. It must have locked the jobs' rows and checked their attempt numbers, so
-    that no result is applied twice. To call this several times in one transaction, first pass all the jobs to
-    `lock_subjects`, which prevents deadlocks. Each job's target stays locked until the transaction ends, so
-    pass at most a few hundred jobs.
+    The caller owns the transaction and must:
+
+    - Lock the jobs' rows and check their attempt numbers, so that no result is applied twice.
+    - Pass at most a few hundred jobs, because their targets stay locked until the transaction ends.
+    - Pass all jobs to `lock_subjects` first if it calls this more than once, to prevent deadlocks.
 
     Returns:
-        By job ID, the counts of the job's scan records by their effect on the inventory.
+        By job ID, how many of the job's scan records were new, updates, duplicates or out of scope.
 
     Raises:
         ValueError: The category is unknown.

@@ -1,8 +1,9 @@
-"""The parts of an inventory merge that need no I/O: counters, deduplication and scan coverage.
+"""Helpers without I/O for adding scan results to the inventory: counters, deduplication and coverage.
 
-A job's "coverage" is its report of what it examined, such as a port range. Closing an inventory entry by
-mistake would hide a real exposure, so an entry without a record counts as absent only if the result is
-complete, the target responded and the coverage includes the entry. Otherwise the entry is left unchanged.
+A job's "coverage" is its report of what it examined, such as a port range. Coverage decides whether a known
+entry, such as an open port, has disappeared when a scan does not report it. The entry counts as absent only
+if the result is complete, the target responded and the coverage includes the entry. The rule is strict
+because closing an entry by mistake would hide a real exposure.
 """
 
 import asyncio
@@ -96,16 +97,16 @@ class MergeJob:
     def is_exhaustive(self) -> bool:
         """Whether the job reported everything that exists in the range that it scanned (`coverage`).
 
-        This is false if any record was rejected, because that record might have shown that something exists.
+        This is false if the result is incomplete, or if any of its records was dropped as invalid.
         """
         return self.complete and not self.rejections
 
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """The number of scan records that one job reported, in total and by their effect on the inventory.
+    """Counts of one job's scan records, by what happened when they were added to the inventory.
 
-    `records` is the sum of the other four fields.
+    `records` is the total, which is the sum of the other four fields.
     """
 
     records: int
@@ -121,7 +122,10 @@ class MergeSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation(Generic[RecordT]):
-    """The newest scan record about one inventory entry, and the newest and oldest jobs that reported it."""
+    """The newest scan record about an inventory entry, such as a port, that several jobs may have reported.
+
+    `newest` and `oldest` are the last and first of those jobs to see the entry.
+    """
 
     record: RecordT
     newest: MergeJob
@@ -145,7 +149,7 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Remember a valid scan record's `key`, and count a duplicate if `job` has reported it before."""
+        """Count a scan record as a duplicate if `job` has already reported a record with the same `key`."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
@@ -172,9 +176,9 @@ class MergeTracker:
         self._outside[job.job_id] += count
 
     def defer(self, build_events: Callable[[], None]) -> None:
-        """Run `build_events` in a background task, so that it overlaps with the next wait for PostgreSQL.
+        """Run `build_events` in an asyncio task, so that it executes while the caller awaits PostgreSQL.
 
-        If it raises an exception, `flush` re-raises it.
+        If `build_events` raises an exception, `flush` re-raises it.
         """
 
         async def call() -> None:
@@ -204,8 +208,8 @@ def deduplicate(
 ) -> dict[KeyT, Observation[RecordT]]:
     """Keep only the newest scan record for each key, because an upsert may affect each row only once.
 
-    Among records with equal times, the one for which `rank` returns the highest value is kept, so the result
-    does not depend on input order.
+    If two records have the same time, the one with the higher `rank(record)` is kept, so the result does not
+    depend on input order.
     """
     unique: dict[KeyT, Observation[RecordT]] = {}
     for key, job, record in seen:
@@ -241,8 +245,7 @@ def chunks(
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
     """Yield the scan records of all jobs in chunks. Raises `Defect` for a record of an unexpected type.
 
-    Some chunks are empty. They return control to the caller regularly, even while a long series of malformed
-    records is being parsed and skipped.
+    A chunk may be empty, so that the caller regains control even during a long series of malformed records.
     """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
@@ -286,7 +289,7 @@ def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
 
 
 def can_prove_absence(job: MergeJob) -> bool:
-    """Return whether the scan was thorough enough that an entry missing from its result is really gone."""
+    """Return whether a scan was thorough enough to conclude that a host or port it did not report is gone."""
     return job.is_exhaustive and job.reachable
 
 
@@ -350,7 +353,7 @@ def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int
 
 
 def url_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the URL prefix that a job reports as fully crawled (`coverage["scope"]`), or None if absent."""
+    """Return the URL prefix that a job crawled completely (`coverage["scope"]`), or None."""
     return _read_scope(coverage.get("scope"))
 
 
@@ -380,10 +383,10 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Return a hash that is equal for vulnerability scans with the same tool, port, path and checks.
+        """Return a hash of a vulnerability scan's tool, port, path and named set of checks (`profile`).
 
-        If a later scan has the same hash as the scan that reported a finding, it must have checked for that
-        finding again. Returns None if the tool did not identify its set of checks (`profile`).
+        Scans with equal hashes ran the same checks, so a later scan can show that an earlier scan's finding
+        is gone. Returns None if the tool reported no `profile`.
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 

@@ -38,10 +38,9 @@ async def analyze_outgrown_tables(conn: Connection) -> None:
 
 
 def of_asset_sql(row: str, asset_id: str) -> str:
-    """Build a SQL condition that `row` belongs to an asset, in a form that makes PostgreSQL use an index.
+    """Build the SQL condition `row.asset_id = asset_id`, in a form that makes PostgreSQL use an index.
 
-    If one asset had most of the rows when the table was analyzed, the planner expects that of every asset and
-    chooses a sequential scan. The condition adds a redundant BETWEEN, which lowers the planner's row
-    estimate.
+    If one asset had most of a table's rows at the last ANALYZE, the planner expects every asset to have that
+    many and chooses a sequential scan. A redundant BETWEEN in the condition lowers that estimate.
     """
     return f"{row}.asset_id = {asset_id} AND {row}.asset_id BETWEEN {asset_id} AND {asset_id}"

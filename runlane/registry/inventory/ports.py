@@ -100,15 +100,16 @@ WHERE excluded.observed_at >= o.observed_at
 
 
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
-    """Build SQL that counts a missed scan for each open port in `table` that was scanned but not found.
+    """Build SQL that increments `missed` for each open port in `table` that a scan checked but did not find.
 
-    Parameters `$1` to `$8` are arrays with one element per scan, named in the `unnest` below. `$9` is the
-    number of misses at which a port is closed. The statement returns the closed rows.
+    A port is closed when `missed` reaches `$9`, and the statement returns the closed rows. Parameters `$1` to
+    `$8` are arrays with one element per scan; the `unnest` below names them.
 
-    `is_covered` is an extra SQL condition on the port's row (alias `o`), and `max_misses` is a SQL expression
-    that caps its number of misses. A scan that could not resolve the host name counts only if the asset's
-    stored DNS records confirm that it has no address.
+    `is_covered` is an extra SQL condition that the port's row (alias `o`) must meet. `max_misses` is a SQL
+    expression for the highest value that `missed` may get.
     """
+    # A scan that could not resolve the host name counts only if the asset's stored DNS records confirm that
+    # it has no address.
     return f"""
 WITH scanned AS MATERIALIZED (
   SELECT workspace_id, asset_id, addresses::inet[] AS addresses, protocol, observed_at,
@@ -176,13 +177,14 @@ _Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
 
 
 async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Add the open ports that these jobs found to the inventory, and close those that stay missing.
+    """Add the open ports that these jobs found to the inventory, and close ports that scans no longer find.
 
-    A port becomes one service of its asset, even if it is open on several of the asset's IP addresses.
+    A port becomes one service of its host, even if it is open on several of the host's IP addresses.
 
-    Workers are untrusted, so a port is skipped if its address is neither the asset's nor the one that the job
-    was told to scan. This check is omitted for imported files and when no address is known. An unverified
-    address is never stored on the service, where it would direct later scans to a third party.
+    Workers are untrusted, so a reported IP address must belong to the host or be the one that the job was
+    told to scan. Otherwise the port is skipped. If the results were imported from a file, or no address is
+    known, the port is accepted without this check. An unverified address is never stored on the service,
+    because later scans could then hit a third party.
     """
     hosts = await _load_hosts(conn, jobs)
     async for chunk in read_ahead(chunks(jobs, PortRecord)):

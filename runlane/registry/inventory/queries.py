@@ -359,8 +359,7 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
 def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:
     """Build the WHERE conditions for the filters on a service's port, product, title and technology.
 
-    If `table` holds URLs or findings, their service must match. If it holds assets, any one of the asset's
-    services must.
+    A URL or finding matches if its service does. An asset matches if any of its services does.
     """
     services = asset_services.c
     direct: list[query.Condition] = []

@@ -31,7 +31,10 @@ RETURNING o.job_id, old.id IS NULL AS is_new
 
 
 async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Add to the inventory each job's first screenshot that shows a known service of the scanned asset."""
+    """Add these jobs' screenshots to the inventory, at most one per job.
+
+    Each job's first screenshot of a known service on the scanned host is used.
+    """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}

@@ -1,7 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The periodic task that marks inventory entries as stale when no scan has seen them for a long time.
 
-A stale entry stays open, because silence does not prove absence. The mark is cleared when it is seen again.
+A stale entry, such as a service, is not closed, because it may simply not have been scanned. The mark is
+cleared when a scan sees the entry again.
 """
 
 from collections import Counter, defaultdict
@@ -73,9 +74,9 @@ SELECT id, count(*) FROM marked GROUP BY id
 
 
 async def find_unconfirmed(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Return one page of IDs of assets, in any workspace, that `mark_stale` would change.
+    """Return one page of IDs of assets that need to be marked as stale, across all workspaces.
 
-    These assets, or their services, URLs or findings, have not been seen by a scan for `days` days.
+    An asset is included if no scan has seen it, or one of its services, URLs or findings, for `days` days.
     """
     return await query.fetch_values(conn, _FIND, days, after, limit)
 

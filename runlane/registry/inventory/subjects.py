@@ -1,9 +1,9 @@
 """Locking and lookup of a job's subject, which is the target or asset that it scanned.
 
-A transaction that adds scan results to the inventory first takes advisory locks on its jobs' targets, in a
-fixed order to prevent deadlocks. The whole target is locked because the result for one asset can change
-others, for example by revealing new hosts. The subject's row is locked only against deletion, with `FOR KEY
-SHARE`.
+A transaction takes advisory locks on its jobs' targets before it adds their results to the inventory. The
+locks are taken in a fixed order to prevent deadlocks. They cover whole targets, because the result for one
+host can affect the target's other hosts. The subject's own row is locked only against deletion, with
+`FOR KEY SHARE`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -75,7 +75,7 @@ class PinnedAsset:
 
 
 class HasHost(Protocol):
-    """The protocol of scan records that are about one host, whose name or address is normalized."""
+    """A scan record that is about one host and has the host's normalized name or IP address."""
 
     @property
     def host(self) -> str: ...
@@ -85,7 +85,7 @@ RecordT = TypeVar("RecordT", bound=HasHost)
 
 
 class HasSubject(Protocol):
-    """The protocol of jobs that identify the target or asset that they scanned."""
+    """A job that has the ID of the target or asset that it scanned."""
 
     @property
     def workspace_id(self) -> UUID: ...
@@ -127,8 +127,7 @@ def _asset(row: Record) -> PinnedAsset:
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
     """Return, by job ID, the IP address that each job was told to scan.
 
-    The value is None for a job whose results were imported from a file. Any other job that was given no
-    address is omitted.
+    Jobs without an address are omitted, except that a job that imports results from a file maps to None.
     """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}

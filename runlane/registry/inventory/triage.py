@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Manual triage of findings.
+"""Manual triage of findings: users set a status on the vulnerabilities that scans found.
 
-Scans keep a manually set status, except that a resolved finding reopens if it is seen again. Each changed
-finding emits an event, and a bulk update also emits a summary event.
+Later scans do not change that status, except that a resolved finding reopens if a scan sees it again. Each
+changed finding emits an event, and a bulk update also emits a summary event.
 """
 
 from collections.abc import Collection, Sequence

@@ -19,8 +19,8 @@ CERTIFICATE_COLUMNS: Final = """s.tls ->> 'subject_cn' AS certificate, s.tls ->>
 def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
     """Build `ON CONFLICT DO UPDATE` assignments that overwrite the columns `names` only if `when` is true.
 
-    `row` is the alias of the existing row. The default for `when` is that the new row's `last_seen` is at
-    least as recent as the existing row's.
+    `row` is the alias of the existing row, and `when` is a SQL condition. By default, the columns are
+    overwritten unless the existing row has a later `last_seen`.
     """
     when = when or f"excluded.last_seen >= {row}.last_seen"
     return ",\n".join(
@@ -29,10 +29,11 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
 
 
 def presence_sql(row: str, closed_at: str) -> str:
-    """Build `ON CONFLICT DO UPDATE` assignments that record that a scan saw the existing row (alias `row`).
+    """Build the `ON CONFLICT DO UPDATE` assignments for an inventory row that a scan has seen again.
 
-    They widen the range from `first_seen` to `last_seen`. Unless a more recent scan has seen or closed the
-    row, they also reset its count of missed scans and reopen it by clearing the column named by `closed_at`.
+    The assignments extend `first_seen` and `last_seen` to include the scan's time. They also reopen the row:
+    `missed` is reset, and the column named by `closed_at` is cleared. The row is not reopened if a more
+    recent scan has seen or closed it. `row` is the alias of the existing row.
     """
     return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
     last_seen = GREATEST({row}.last_seen, excluded.last_seen),
@@ -42,10 +43,11 @@ def presence_sql(row: str, closed_at: str) -> str:
 
 
 def entry_presence_sql(row: str, closed_at: str) -> str:
-    """Build the `ON CONFLICT DO UPDATE` assignments that record that a scan saw an inventory row again.
+    """Build the `ON CONFLICT DO UPDATE` assignments for an inventory row that a scan has seen again.
 
-    They update the first and last seen times and may reopen the row, as in `presence_sql`. They also keep the
-    earliest run that saw the row in `run_id`, and clear `stale_at` if this scan is the most recent.
+    Like `presence_sql`, they update `first_seen` and `last_seen` and may reopen the row. In addition,
+    `run_id` is set to the earliest run that saw the row, and `stale_at` is cleared if this scan is the most
+    recent.
     """
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,
@@ -53,9 +55,9 @@ def entry_presence_sql(row: str, closed_at: str) -> str:
 
 
 def array_literal(values: Iterable[object]) -> str:
-    """Format numbers or addresses as the text of a PostgreSQL array.
+    """Format numbers or addresses as a PostgreSQL array literal, such as `{80,443}`.
 
-    Text is needed for one array per row, because `unnest` would flatten an array of arrays.
+    Use this to pass one array per row through `unnest`, which would flatten a real array of arrays.
     """
     return "{" + ",".join(map(str, values)) + "}"
 

@@ -93,9 +93,9 @@ _Seen: TypeAlias = tuple[_Url, MergeJob, UrlRecord]
 
 
 async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Add the URLs that these crawl jobs found to the inventory, and close those that stay missing.
+    """Add the URLs that these crawl jobs found to the inventory, and close URLs that crawls no longer find.
 
-    A URL on a host that its job did not scan is skipped.
+    A job's URLs on hosts that it was not asked to scan are skipped.
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)

@@ -132,10 +132,10 @@ _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 
 
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Update the inventory's services and their technologies from the HTTP responses that these jobs got.
+    """Update the inventory's services and their technologies, such as nginx, from these jobs' HTTP responses.
 
-    A response from a host that its job did not scan is skipped. In `tracker`, a response counts as new if it
-    is the first one stored for its service.
+    A job's responses from hosts that it was not asked to scan are skipped. `tracker` counts a response as new
+    if its service had no stored response before.
     """
     assets = await pin_assets(conn, jobs)
     conclusive_ports: dict[UUID, array[int]] = defaultdict(lambda: array("H"))
@@ -160,7 +160,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
 
 
 def _is_conclusive(record: HttpRecord) -> bool:
-    """Return whether an HTTP response is a real page, rather than a server error or a block of the scanner.
+    """Return whether an HTTP response is a real page, not a server error or a refusal to serve the scanner.
 
     Only a real page can show that the service no longer uses a technology, such as WordPress.
     """
@@ -170,9 +170,9 @@ def _is_conclusive(record: HttpRecord) -> bool:
 async def _remove_technologies(
     conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
 ) -> None:
-    """Count a missed scan for each known technology that a job no longer detected on its `ports`.
+    """Increment `missed` for each known technology, such as nginx, that a job did not detect on its `ports`.
 
-    A technology, such as nginx, is removed from its service after `MISSES_TO_CLOSE` misses.
+    The technology is removed from its service when `missed` reaches `MISSES_TO_CLOSE`.
     """
     rows = [
         (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)

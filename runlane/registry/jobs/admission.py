@@ -1,16 +1,15 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job creation ("admission"): one pending job for each target, asset or service that a step scans.
 
-A port scan gets one job for each address of an asset, so that exclusions and routing apply to each address.
-Anything that an exclusion forbids scanning gets a skipped job, so that operators can see it.
+A port scan gets one job per IP address of an asset, because each address may be excluded from scanning or
+need different workers. An excluded host still gets a job, marked as skipped, so that operators can see it.
 
-A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks: a
-cursor on the step tracks progress, and the unique key of `jobs` makes a repeated chunk harmless. Each chunk
-locks the run `FOR SHARE`, so a cancelled run gets no more jobs.
+A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks,
+and a cursor on the step tracks the progress. The unique key of `jobs` makes a repeated chunk harmless. Each
+chunk locks the run `FOR SHARE`, so a cancelled run gets no more jobs.
 
-Before a new target gets jobs, it is given its first assets: its own host name or IP addresses. For a small
-run, this happens when the run is created. For a large run, it continues here in chunks, to keep transactions
-short.
+A new target's own host name or IP addresses must be added to the inventory before it gets jobs. A small run
+does that when it is created. A large run does the rest here in chunks, to keep transactions short.
 """
 
 from collections.abc import Mapping, Sequence
@@ -47,9 +46,8 @@ def is_unprepared_sql(run: str) -> str:
     """Build a SQL condition for whether a run has targets that still need to be added to the inventory.
 
     `run` is a SQL expression for the run's id.
-
-    Index: `run_targets_new`.
     """
+    # Uses the index run_targets_new.
     return f"EXISTS (SELECT FROM run_targets p WHERE p.run_id = {run} AND p.is_new)"
 
 
@@ -70,9 +68,9 @@ _PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_
 
 
 async def prepare_targets(conn: Connection, run_id: UUID) -> int:
-    """Create the first assets (host names or IP addresses) for one chunk of a run's new targets.
+    """Add the host names or IP addresses of a run's new targets to the inventory, one chunk per call.
 
-    Emits their events, and returns the number of targets.
+    Emits an event for each new asset. Returns the number of targets in the chunk.
     """
     return await _prepare(conn, run_id, _PREPARE_CHUNK, CHUNK_SIZE)
 
@@ -204,9 +202,9 @@ async def open_step(
 
 
 async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> AdmissionResult:
-    """Create the next chunk of a running step's jobs, with `job.created` events, in the caller's transaction.
+    """Create the next chunk of jobs for a running step, and emit a `job.created` event for each job.
 
-    Safe to retry, because it resumes from the step's cursor.
+    Runs in the caller's transaction. Safe to retry, because the step stores how far job creation has got.
     """
     # Admit one step at a time: overlapping shared locks on the run's row would starve a cancel.
     await locks.lock(conn, f"admit/{run_id}")
@@ -233,10 +231,10 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
 
 
 def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
-    """Return whether a job's address is internal, so that only the workspace's own workers can reach it.
+    """Return whether a job's IP address is internal, so that only the workspace's own workers may scan it.
 
-    Host names are not resolved here. If one later resolves to an internal address, a worker that is shared
-    between workspaces refuses to scan it.
+    Host names are not resolved here. A shared worker checks them itself, and refuses to scan a name that
+    resolves to an internal address.
     """
     address = spec["address"] or (None if spec["kind"] == TargetKind.DOMAIN else spec["host"])
     return bool(allowed and address) and is_internal_only(str(address), allowed)

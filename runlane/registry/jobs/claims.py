@@ -182,13 +182,16 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     """Assign up to `request.slots` jobs (at most 100) of one batch to the scan worker that asks for them.
 
-    The batch's other jobs return to the queue without using up a retry, after a short delay if the worker got
-    none. Runs in the caller's transaction, where row locks prevent duplicate assignments and enforce
-    concurrency limits. Uses the index `jobs_dispatched`.
+    The rest of the batch returns to the queue without using up a retry. If the worker got no jobs at all,
+    they return after a short delay.
+
+    Runs in the caller's transaction, where row locks prevent duplicate assignments and enforce concurrency
+    limits.
 
     Raises:
         Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
     """
+    # Uses the index jobs_dispatched.
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
     if context is None:
         return ClaimResult(request.dispatch_id)
@@ -213,10 +216,11 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 
 
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
-    """Assign jobs to one scan worker for several of its requests at once, in three database round trips.
+    """Handle several of one scan worker's requests for jobs at once, in three database round trips.
 
-    Runs in the caller's transaction. A request is skipped if a concurrency or rate limit applies to it, or if
-    its jobs need secrets. Such a request could deadlock or fail, which would roll back the other requests.
+    This is a fast path for requests that have no concurrency limit, no rate limit and no secrets. Other
+    requests are skipped, because one of them could deadlock or fail and so roll back the rest. Runs in the
+    caller's transaction.
 
     Returns:
         One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
@@ -265,8 +269,8 @@ async def _finish_claim(
 ) -> ClaimResult:
     """Build the response that gives a worker the jobs in `rows`, and requeue the rest of their batch.
 
-    If `rows` is empty, the request may be a retry, so any jobs already assigned under its `claim_key` are
-    returned again.
+    If `rows` is empty and the worker is repeating an earlier request, the response has the jobs that the
+    earlier request got.
     """
     dispatch_id, claimant = request.dispatch_id, (request.worker_id, request.incarnation)
     if not rows:
@@ -373,10 +377,11 @@ def _build_started_template(
 async def attach_secrets(
     conn: Connection, keyring: Keyring, request: ClaimRequest, result: ClaimResult
 ) -> ClaimResult:
-    """Add to a worker's newly assigned jobs the values of the secrets that their tool options refer to.
+    """Add secret values, such as API keys, to the jobs that a worker has just claimed.
 
-    Call this in the transaction that assigned the jobs. If a secret has been deleted since the run started,
-    the jobs fail permanently and the result contains no jobs.
+    The jobs' tool options say which secrets are needed. Call this in the transaction that claimed the jobs.
+    If a secret has been deleted since the run started, the jobs fail permanently and the result contains no
+    jobs.
 
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.

@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job dispatch: grouping a run's due jobs into batches, each with a row in `dispatches`.
+"""Job dispatch: grouping a run's pending jobs into batches to send to scan workers.
 
-A job is selected only `WHERE dispatch_id IS NULL ... FOR UPDATE SKIP LOCKED`, so concurrent or retried calls
-never dispatch it twice. The same statement leaves out jobs that cannot start yet, because no suitable worker
-is online or a limit has been reached, so they never block the jobs behind them.
+Each batch has a row in `dispatches`. Jobs are selected with
+`WHERE dispatch_id IS NULL ... FOR UPDATE SKIP LOCKED`, so concurrent or retried calls never put a job in two
+batches. The query leaves out jobs that cannot start yet, for example because no suitable worker is online.
+Such jobs therefore never block the jobs behind them.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -111,7 +112,7 @@ WHERE {_ELIGIBLE}
 
 @dataclass(frozen=True, slots=True)
 class StepBacklog:
-    """The jobs of a step that are still waiting after batches have been dispatched."""
+    """A summary of the work that a step has left, after its latest batches of jobs were sent to workers."""
 
     step_id: str
     is_live: bool
@@ -183,7 +184,8 @@ class RoutedBatch:
 
 
 async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    """Return whether the step has a pending or in-progress job. Uses the index `jobs_live`."""
+    """Return whether the step has a pending or in-progress job."""
+    # Uses the index jobs_live.
     return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
 
 
@@ -241,7 +243,7 @@ class BatchSelector:
         return self._route(await self._select_jobs(capacity, limit, rates), shared_capacity)
 
     async def get_backlog(self, selected: Sequence[RoutedBatch], capacity: int) -> StepBacklog:
-        """Report whether the step has jobs left besides the `selected` batches, and when more become due."""
+        """Report whether the step has jobs left besides those in `selected`, and when more can start."""
         step_id = self._step_id
         if self._due > sum(len(batch.rows) for batch in selected) and self._recheck_s is None:
             return StepBacklog(step_id, is_live=True, has_more=True)
@@ -275,7 +277,7 @@ class BatchSelector:
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
-        """Exclude from the selection the jobs whose limit on packets or requests per second is used up.
+        """Leave jobs out of the next batches if their rate limit (packets or requests per second) is used up.
 
         Returns the capacity that the workspace's rate limits have left.
         """
@@ -335,8 +337,8 @@ class BatchSelector:
     async def _select_suspect(self) -> list[list[Record]]:
         """Select one job that is suspected of crashing workers, so that it runs in a batch of its own.
 
-        Selects nothing while another suspect job of the same workspace and group of tools is queued or
-        running.
+        Only one such job at a time may be queued or running per workspace and group of tools. If there
+        already is one, nothing is selected.
         """
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
@@ -378,15 +380,16 @@ class BatchSelector:
     def _filter_args(self) -> tuple[object, ...]:
         """The values of `$1` to `$5` in `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
 
-        `$1` and `$2` are the run id and step id. `$3` is true if no worker is online, in which case `$4` is
-        ignored. `$4` lists the networks (zones) that the online workers serve. `$5` lists the targets and
-        networks whose rate limit is used up.
+        - `$1`, `$2`: the run id and step id.
+        - `$3`: true if no worker is online, in which case `$4` is ignored.
+        - `$4`: the networks (zones) that the online workers serve.
+        - `$5`: the targets and networks whose rate limit is used up.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
     @property
     def _has_other_zones(self) -> bool:
-        """Whether some of the step's jobs may need particular workers, such as an internal network's."""
+        """Whether some of the step's jobs may need special workers, such as those in an internal network."""
         has_workspace_only = (
             self._step["has_workspace_only"] and WORKSPACE_ONLY not in self._routes.live_zones
         )
@@ -483,12 +486,13 @@ WHERE h.id = free.id AND h.blocked_reason IS DISTINCT FROM $2
 
 
 async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:
-    """Group the due jobs of the requested steps into batches, by priority and then age, and store them.
+    """Create and return the next batches of jobs to send to scan workers, for the steps that `call` names.
 
-    Idempotent: a repeated request returns the same batches. Runs in the caller's transaction, and takes a
-    lock that stops a restarted workflow from taking over the run meanwhile. Uses the index
-    `jobs_dispatchable`.
+    Jobs are chosen by priority and then age. Idempotent: a repeated request returns the same batches. Runs in
+    the caller's transaction.
     """
+    # The lock stops a restarted workflow from taking over the run during this transaction. Job selection uses
+    # the index jobs_dispatchable.
     await locks.lock_shared(conn, locks.run_dispatch(call.run_id))
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)
     dispatches = [Dispatch(*row) for row in repeated]

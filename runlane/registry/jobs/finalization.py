@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job finalization: recording the outcome of each job attempt in a batch.
 
-One transaction locks the jobs, merges their records into the inventory and updates their statuses, in that
-order. Only jobs still in progress at the expected attempt are changed, so a job cancelled meanwhile stays
-cancelled and a retry after the commit does nothing.
+One transaction locks the jobs, adds their results to the inventory and updates their statuses, in that order.
+A job is changed only if it is still in progress and has the expected attempt number. A cancelled job
+therefore stays cancelled, and repeating the transaction has no effect.
 
-A batch is normally finalized when its activity ends. Results that a slow batch has already submitted are
-finalized earlier, so that one long job does not keep the other jobs' records out of the inventory.
+A batch is normally finalized when its Temporal activity ends. In a slow batch, the jobs that have finished
+are finalized earlier, so that one long job does not delay the others' results.
 
 Source: job registry specification, "Results".
 """
@@ -110,7 +110,7 @@ class OpenAttempt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """A worker's scan records, held in the database or object storage until added to the inventory."""
+    """A worker's scan records, which wait in the database or object storage to be added to the inventory."""
 
     result_id: UUID
     body: bytes | None
@@ -240,7 +240,10 @@ RETURNING r.object_key
 
 
 async def list_open_attempts(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[OpenAttempt]:
-    """Return the batches' in-progress attempts without locking them, so that results can be loaded first."""
+    """Return the in-progress job attempts of these batches, without locking them.
+
+    The caller can then load the attempts' results before it takes any locks.
+    """
     rows = await conn.fetch(_ATTEMPTS, list(dispatch_ids))
     return [_to_attempt(row) for row in rows]
 
@@ -253,10 +256,10 @@ async def list_staged_bodies(conn: Connection, attempts: Sequence[OpenAttempt]) 
 
 
 async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[OpenAttempt]:
-    """Lock and return those of the given job attempts that are still in progress, in job id order.
+    """Lock the given job attempts and return the ones that are still in progress.
 
-    An attempt whose worker submitted a result after `attempts` was read is omitted, so that the next
-    finalization handles it together with that result.
+    An attempt is omitted if its worker submitted a result after `attempts` was read. The caller has not
+    loaded that result, so the attempt must be handled later.
     """
     if not attempts:
         return []
@@ -268,10 +271,10 @@ async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> li
 def decide(
     attempt: OpenAttempt, outcome: Outcome, error: str | None = None, *, lost_incarnations: int = 0
 ) -> FinalizedAttempt:
-    """Decide whether a job completes, fails or is retried with back-off after an attempt ends in `outcome`.
+    """Decide whether a job completes, fails or is retried after its attempt has ended with `outcome`.
 
-    A job that fails without an `error` gets a default message. `lost_incarnations` is the number of worker
-    processes that died while running the job.
+    If the job fails and `error` is not given, a default message is used. `lost_incarnations` is the number of
+    worker processes that died while running the job.
     """
     transition = decide_transition(
         outcome,
@@ -359,15 +362,17 @@ async def close_dispatches(
     is_lost: bool,
     finalized: Sequence[FinalizedAttempt] = (),
 ) -> set[UUID]:
-    """Mark batches of jobs as ended, and requeue after a short delay the jobs that no worker took.
+    """Mark batches of jobs as ended, and requeue their unclaimed jobs after a short delay.
 
     Set `is_lost` if the batches ended because a worker disappeared. Each requeued job then runs in a batch of
-    its own. `finalized` is an optimization: it lists the job attempts whose outcomes the caller has just
-    recorded, so that a batch with no other jobs needs no requeuing.
+    its own.
+
+    `finalized` may list the job attempts whose outcomes the caller has just recorded. This only saves work: a
+    batch that has no other jobs is not searched for unclaimed ones.
 
     Returns:
-        The ids of batches that still have jobs in progress, because a worker took them in the meantime. The
-        caller must record the outcomes of those jobs too.
+        The ids of batches that still have jobs in progress, because a worker claimed those jobs at the last
+        moment. The caller must record the outcomes of those jobs too.
     """
     counts = Counter(decision.attempt.dispatch_id for decision in finalized)
     with_others = await conn.fetch(_WITH_OTHER_JOBS, dispatch_ids, [counts[i] for i in dispatch_ids])
@@ -382,10 +387,10 @@ async def close_dispatches(
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete the raw job results `result_ids`, and any others submitted for the batches `dispatch_ids`.
+    """Delete raw job results: those in `result_ids`, and all that belong to the batches `dispatch_ids`.
 
-    A result is kept if a job attempt in progress refers to it, or if adding it to the inventory failed and
-    may be retried. Returns the object storage keys that the caller should delete after committing.
+    A result is kept if a job in progress still refers to it. It is also kept if adding it to the inventory
+    failed and may be retried. Returns the object storage keys that the caller should delete after committing.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]
@@ -446,17 +451,16 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows with long-running job batches to add the results received so far to the inventory.
+    """Signal workflows to process the results of finished jobs without waiting for the rest of their batch.
 
-    Returns the number of new signals. Uses the indexes `dispatches_open` and `job_attempts_dispatch`.
+    Only long-running batches are considered. Returns the number of signals queued.
     """
+    # Uses the indexes dispatches_open and job_attempts_dispatch.
     rows = await conn.fetch(_SLOW_WORKFLOWS, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def list_slow_batches(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
-    """Return a workflow's long-running job batches that have results not yet added to the inventory.
-
-    Index: `dispatches_open`.
-    """
+    """Return the ids of a workflow's long-running job batches that have results to add to the inventory."""
+    # Uses the index dispatches_open.
     return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id)]

@@ -53,10 +53,10 @@ async def publish_lines(conn: Connection, source: LogSource, first: int, lines: 
 
 
 async def request_tail(conn: Connection, job_id: UUID, job: TailedJob, *, is_new: bool) -> None:
-    """Ask the worker that runs a job to send its live output.
+    """Ask the worker that runs a job to send the job's live output.
 
-    With `is_new`, for a client that has just subscribed, the worker also sends the earlier lines that it has
-    buffered. Callers repeat the request periodically, so a lost one is harmless.
+    Set `is_new` when a client has just subscribed, so that the worker also sends its buffer of earlier lines.
+    Callers repeat the request periodically, so a lost request is harmless.
     """
     request = {"worker": str(job.worker_id), "job": str(job_id), "attempt": job.attempt, "new": is_new}
     await send_control_message(conn, {"kind": "tail", **request})

@@ -77,7 +77,7 @@ RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, j
 
 
 async def find_workspaces(conn: Connection) -> list[UUID]:
-    """Return the workspaces that may now be in a blackout window that cancels running jobs."""
+    """Return the workspaces that may have to interrupt running jobs now because of a no-scan period."""
     window = blackout_windows.c
     statement = (
         select(window.workspace_id)
@@ -89,14 +89,15 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 
 
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
-    """Interrupt and requeue up to `CHUNK_SIZE` running jobs that a blackout (no-scan) window forbids.
+    """Interrupt and requeue up to `CHUNK_SIZE` running jobs because a no-scan period (blackout) has begun.
 
-    Interrupting a job kills its process, so any other jobs in that process are requeued too. Returns the
-    total number of jobs requeued. If it is at least `CHUNK_SIZE`, more may remain, so call again. Safe to
-    retry and to run concurrently.
+    Interrupting a job kills its process, so any other jobs in that process are requeued too. Safe to retry
+    and to run concurrently.
 
-    Indexes: `job_histories_open_by_workspace`, `dispatches_open`, `jobs_dispatched`.
+    Returns:
+        The total number of jobs requeued. If it is at least `CHUNK_SIZE`, call again, as more may remain.
     """
+    # Uses the indexes job_histories_open_by_workspace, dispatches_open and jobs_dispatched.
     released = 0
     for window in await list_open_windows(conn, workspace_id, lock=True):
         if window.policy is BlackoutPolicy.CANCEL and released < CHUNK_SIZE:

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Storage (staging) of the results that scan workers submit, until they are added to the asset inventory.
+"""Temporary storage (staging) of scan workers' results, until they are added to the inventory.
 
-Each submission is a row of `job_results`. A small result is stored in that row. For a large one, the worker
-first reserves a key in the bucket and uploads the result there. Each worker may have only a limited number
-and size of uploads that it has not submitted yet, so it cannot fill the bucket.
+Each submission is a row of `job_results`. A small result is stored in that row. For a large result, the
+worker reserves a key in object storage, uploads the data and then submits the key. A quota limits each
+worker's unsubmitted uploads by number and size, so that a worker cannot fill the bucket.
 """
 
 import hashlib
@@ -43,7 +43,7 @@ _IS_EXPIRED: Final = uploads.c.expires_at < _NOW - timedelta(minutes=5)
 
 @dataclass(frozen=True, slots=True)
 class UploadRequest:
-    """A worker's request to upload one result body."""
+    """A worker's request for permission to upload a file of scan results to object storage."""
 
     worker_id: UUID
     workspace_id: UUID
@@ -54,7 +54,7 @@ class UploadRequest:
 
 @dataclass(frozen=True, slots=True)
 class ObjectRef:
-    """A result body that a worker has uploaded to the bucket."""
+    """A reference to a file of scan results that a worker has uploaded to object storage."""
 
     key: str
     size_bytes: int
@@ -99,7 +99,10 @@ class ResultSubmission:
 
 @dataclass(frozen=True, slots=True)
 class StagingResult:
-    """The ids of the jobs whose results were stored, and of those that the worker no longer owned."""
+    """The job ids of a worker's submission, split by whether the job's result was stored or ignored.
+
+    A result is ignored if its job is no longer assigned to that worker.
+    """
 
     accepted: list[UUID]
     stale: list[UUID]
@@ -189,7 +192,10 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
 
 
 def _encode_outcomes(members: Sequence[JobOutcome]) -> dict[str, dict[str, object]]:
-    """Return the redacted outcomes in the form that `_STAGE` expects. Omitted fields are stored as NULL."""
+    """Convert job outcomes to JSON objects for the `_STAGE` statement, keyed by `<job id>/<attempt>`.
+
+    Credentials are redacted, and fields whose value is None are left out.
+    """
     encoded: dict[str, dict[str, object]] = {}
     for member, argv in zip(members, _clean_argvs(members), strict=True):
         fields = {
@@ -223,7 +229,7 @@ def _clean_argvs(members: Sequence[JobOutcome]) -> list[list[str]]:
 
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
-    """Mask credentials in the reasons why scan records were rejected, which may quote a tool's output."""
+    """Mask credentials in the error messages about invalid scan records, which may quote a tool's output."""
     return sum_rejections(*({scrub_text(why): count} for why, count in counts.items())) if counts else {}
 
 
@@ -242,15 +248,15 @@ WHERE NOT EXISTS (SELECT FROM job_results r WHERE r.object_key = k)
 
 
 async def find_unreferenced_keys(conn: Connection, keys: Sequence[str]) -> list[str]:
-    """Return those of the bucket's `keys` that no stored job result or screenshot refers to."""
+    """Return the object storage keys in `keys` that are not used by any stored job result or screenshot."""
     return [row["k"] for row in await conn.fetch(_UNREFERENCED, keys)]
 
 
 async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str, expiry: timedelta) -> str:
-    """Reserve and return the object key under which a worker may upload a job result.
+    """Reserve and return the object storage key under which a worker may upload a job result.
 
-    Runs in the caller's transaction. Repeating a request before the uploaded result is submitted extends the
-    reservation and returns the original key.
+    If the worker repeats the request before it submits the result, it gets the same key and more time to
+    upload. Runs in the caller's transaction.
 
     Raises:
         Unavailable: `upload.too_many`, if the worker has too many uploads that it has not submitted as
@@ -295,7 +301,8 @@ async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:
 
 
 async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of expired upload reservations. They are short-lived, so there are few."""
+    """Return one page of ids of expired reservations for uploading job results to object storage."""
+    # Reservations are short-lived, so there are few to search.
     statement = select(uploads.c.id).where(uploads.c.id > after, _IS_EXPIRED)
     return await query.fetch_values(conn, statement.order_by(uploads.c.id).limit(limit))
 

@@ -30,11 +30,13 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return, by job id, the inventory details that a built-in web scanner needs about the job's service.
+    """Return, by job id, what the inventory knows about the service that each web scan job will scan.
 
-    They are `domain` (the target's domain), `was_web` (whether the port is known to speak HTTP) and
-    `known_urls` (the URLs of its open findings), each only where it applies. The result is empty if `tool_id`
-    is not a built-in web scanner.
+    The result is empty if `tool_id` is not a built-in web scanner. Each job gets the keys that apply to it:
+
+    - `domain`: the target's domain.
+    - `was_web`: whether the port is known to speak HTTP.
+    - `known_urls`: the URLs of the service's open findings.
     """
     if tool_id not in _WEB_TOOLS:
         return {}

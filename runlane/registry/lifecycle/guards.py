@@ -13,17 +13,17 @@ _MACHINES: Final[dict[type, StateMachine[Any, Any]]] = {JobVerb: JOBS, StepVerb:
 
 
 def status_allows(table: FromClause, verb: JobVerb | StepVerb | RunVerb) -> Condition:
-    """Build the SQLAlchemy condition that the status of a job, step or run allows the transition `verb`."""
+    """Build a SQLAlchemy condition for whether a job's, step's or run's status allows the action `verb`."""
     return status_in(table, *_MACHINES[type(verb)].source_statuses(verb))
 
 
 def job_allows_sql(verb: JobVerb, alias: str = "jobs") -> str:
-    """Return the SQL condition that a job's status allows the transition `verb`."""
+    """Return a SQL condition for whether a job's status allows the action `verb`, such as cancel."""
     return f"{alias}.status IN ({source_statuses_sql(JOBS, verb)})"
 
 
 def step_allows_sql(verb: StepVerb, alias: str = "run_steps") -> str:
-    """Return the SQL condition that a step's status allows the transition `verb`."""
+    """Return a SQL condition for whether a step's status allows the action `verb`, such as cancel."""
     return f"{alias}.status IN ({source_statuses_sql(STEPS, verb)})"
 
 

@@ -1,7 +1,7 @@
-"""Pure rules that explain why a job is pending.
+"""Pure rules that explain to a user why a job has not started yet.
 
-Checks run in a fixed order, from the broadest cause to the narrowest, and the first blocking check is the
-reason. There is always one, because a job that nothing else blocks is waiting in line.
+The possible causes, such as a pause or a lack of workers, are checked from the broadest to the narrowest. The
+first one that applies is reported. If no other cause applies, the job is simply waiting for its turn.
 """
 
 from collections.abc import Iterator, Sequence
@@ -77,7 +77,7 @@ class LimitUsage:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """The worker capacity available to a job, and how many workers have its tool but cannot run it."""
+    """The capacity of the workers that can run a job, and counts of the other workers by why they cannot."""
 
     toolset: str
     network: str | None = None
@@ -98,7 +98,7 @@ class WorkerAvailability:
 
 @dataclass(frozen=True, slots=True)
 class QueuedBatch:
-    """The batch in which a pending job has been put on a Temporal task queue."""
+    """A batch of pending jobs that is waiting for a worker on a Temporal task queue."""
 
     task_queue: str
     since: datetime
@@ -146,7 +146,7 @@ class PendingCheck:
 
 @dataclass(frozen=True, slots=True)
 class PendingExplanation:
-    """The reason why a job is pending (the first check that blocks it), and the results of all checks."""
+    """The main reason why a job has not started, and the result of checking each possible reason."""
 
     reason: PendingReason
     text: str
@@ -171,7 +171,7 @@ def explain(state: PendingState) -> PendingExplanation:
 def describe_no_worker(toolset: str, network: str | None = None, *, workspace_only: bool = False) -> str:
     """Build the message that tells a user that no suitable scan worker is online.
 
-    `workspace_only` means that shared workers are online, but only the workspace's own may run the job.
+    Set `workspace_only` if the job needs one of the workspace's own workers and only shared ones are online.
     """
     owner = " workspace-owned" if workspace_only else ""
     location = f" in the network {network}" if network else ""

@@ -204,8 +204,9 @@ def decide_transition(
 ) -> AttemptDecision:
     """Decide whether a job completes, fails, is skipped or is retried after an attempt.
 
-    `failures` counts the job's earlier failed attempts, and `free_attempts` its earlier attempts that did not
-    use up a retry. `worker_losses` counts the workers that died while running it, including in this attempt.
+    `failures` counts the job's earlier failed attempts. `free_attempts` counts earlier attempts that were
+    interrupted and so did not use up a retry. `worker_losses` counts the workers that died while running the
+    job, including in this attempt.
     """
     if outcome is Outcome.COMPLETED:
         return AttemptDecision(JobVerb.COMPLETE, charged=False)

@@ -80,7 +80,10 @@ def ready_steps(steps: Sequence[Step]) -> list[Step]:
 
 
 def unreachable_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the waiting steps that depend, even indirectly, on a step that ended without completing."""
+    """Return the waiting steps that can never start.
+
+    These steps depend, directly or indirectly, on a step that failed, was skipped or was cancelled.
+    """
     waiting = [step for step in steps if step.status is StepStatus.WAITING]
     blocked = {step.step_id for step in steps if step.status in _BLOCKING}
     while dependents := {step.step_id for step in waiting if blocked.intersection(step.needs)} - blocked:
@@ -98,10 +101,10 @@ def tolerated_failures(tolerance: str | None, total: int) -> int:
 
 
 def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
-    """Return the transition that ends a running step, or None until all its jobs exist and have ended.
+    """Decide whether a running step completes, fails or is cancelled. Return None if it is not over yet.
 
-    A step without jobs completes. A step whose jobs were all cancelled is cancelled, so that its dependents
-    do not start.
+    A step is over when all its jobs have been created and have ended. A step without jobs completes. If all
+    its jobs were cancelled, the step is cancelled too, so that the steps that depend on it do not start.
     """
     if step.status is not StepStatus.RUNNING or not step.is_admitted or counts.live:
         return None
@@ -113,7 +116,7 @@ def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
 
 
 def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
-    """Return the transition that ends a run, or None while any step is open."""
+    """Decide whether a run completes, fails or is cancelled. Return None if any step is unfinished."""
     if any(step.status not in STEPS.terminal for step in steps):
         return None
     statuses = {step.status for step in steps}
@@ -135,10 +138,11 @@ class BatchLimits:
 
 
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
-    """Return how many jobs to put in each batch, so that `due` jobs spread evenly over the workers.
+    """Return how many jobs to put in each batch, so that the jobs spread evenly over the workers.
 
-    `live_slots` is the number of batches that the workers can run at once. The aim is to split the jobs into
-    `BATCHES_PER_SLOT * live_slots` batches. The size is at least `min_size`, but never more than `max_size`.
+    `due` is the number of jobs that are ready to start. `live_slots` is the number of batches that the
+    workers can run at once. The aim is `BATCHES_PER_SLOT * live_slots` batches. The size is at least
+    `min_size`, but never more than `max_size`.
     """
     even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
     return max(1, min(max(even, min_size), max_size))

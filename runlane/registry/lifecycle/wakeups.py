@@ -30,17 +30,15 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
-    """Wake the workflows of scheduled scans that were waiting for this run, which has just ended.
-
-    A workflow locks the run's row when it starts to wait, and so does the transaction that ends the run. The
-    workflow therefore cannot miss the signal. Uses the index `schedule_firings_waiting`.
-    """
+    """Wake the workflows of scheduled scans that were waiting for this run, which has just ended."""
+    # No signal can be missed: both a workflow that starts to wait and the transaction that ends the run lock
+    # the run's row. Uses the index schedule_firings_waiting.
     await conn.execute(_NUDGE_AFTER_RUN, run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Signal a schedule's waiting workflows that the schedule has changed.
+    """Tell the workflows of a schedule's delayed scans that the schedule has changed.
 
-    These workflows are waiting for an earlier run of the schedule to end before they start a new one.
+    A scan is delayed while it waits for the schedule's previous run to end.
     """
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

@@ -104,9 +104,10 @@ _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 
 
 def covers_sql(job: str, *, first: int) -> str:
-    """Build a SQL condition for whether a blackout window applies to the job with the table alias `job`.
+    """Build a SQL condition for whether a no-scan period (blackout window) applies to a job.
 
-    The window's target, group, tag and network are four query parameters, numbered from `first`.
+    `job` is the alias of the jobs table. The query must pass the window's target, group, tag and network as
+    four consecutive parameters. For example, with `first=3` they are `$3` to `$6`.
     """
     target, group, tag, network = (f"${first + number}" for number in range(4))
     return f"""(num_nonnulls({target}::uuid, {group}::uuid, {tag}::text, {network}::uuid) = 0
@@ -207,8 +208,8 @@ async def list_open_windows(
 ) -> Sequence[OpenWindow]:
     """Return the no-scan periods (blackout windows) in effect now, starting with the one that ends last.
 
-    `lock` locks the windows' rows. Pass it when postponing jobs because of a window, and before locking any
-    run: deleting a window locks the window and then the runs, so the other order could deadlock.
+    Set `lock` to lock the windows' rows if you will postpone jobs because of them. To avoid a deadlock with
+    `delete_window`, lock the windows before any run.
     """
     rows = await query.fetch_records(conn, _LOCK if lock else _LIST, workspace=workspace_id)
     if not rows:
@@ -223,10 +224,11 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Postpone a step's jobs that fall under a current no-scan period (blackout window) until it ends.
+    """Postpone a step's jobs until the end of any current no-scan period (blackout window) that covers them.
 
-    Returns a message for users about each window that is holding back jobs of the step. Index: `jobs_live`.
+    Returns one message for users per window that is delaying the step's jobs.
     """
+    # Uses the index jobs_live.
     reasons = []
     for window in await list_open_windows(conn, workspace_id, lock=True):
         args = (window.until, *window.scope, run_id, step_id)
@@ -237,10 +239,8 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
 
 
 async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_id: UUID) -> None:
-    """Remove from a batch the jobs that fall under a current no-scan period, and postpone them.
-
-    Index: `jobs_dispatched`.
-    """
+    """Remove jobs from a batch and postpone them if a no-scan period (blackout) covers them now."""
+    # Uses the index jobs_dispatched.
     for window in await list_open_windows(conn, workspace_id, lock=True):
         await conn.execute(_DEFER_DISPATCHED, window.until, *window.scope, dispatch_id)
 

@@ -1,10 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a group of tools.
 
-A transaction that queues jobs for workers, or assigns them to a worker, first locks the rows of the
-applicable limits, so capacity is never granted twice. Each assigned job gets a row in `limit_claims`. That
-row counts as a concurrent job while the attempt is in progress, and as a job start for one minute, so
-capacity never has to be given back. Jobs to which no limit applies take no locks and get no row.
+A transaction locks the rows of the applicable limits before it queues jobs or assigns them to a worker, so
+two transactions cannot use the same capacity.
+
+Each assigned job gets a row in `limit_claims`. The row counts toward the concurrency cap while the job is
+running, and toward the start cap for one minute. Usage is computed from these rows, so there is no counter to
+decrement. A job without a limit takes no locks and gets no row.
 """
 
 from collections.abc import Sequence
@@ -176,9 +178,9 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
     """Lock the limits on job concurrency and start rate, and return how many more jobs `waiter` may queue.
 
-    `waiter` is a run's workflow. Capacity goes first to waiting workflows that have a higher priority, or
-    that have the same priority and have waited longer. Those workflows are signaled if there is capacity for
-    them. A workflow that does not respond in time may have ended, so it is removed from the waiting list.
+    `waiter` is a run's workflow. Other workflows that are waiting for the same limits go first if they have a
+    higher priority, or the same priority and a longer wait. If capacity is free, this function signals them.
+    A signaled workflow that does not respond in time is removed from the waiting list.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -211,10 +213,10 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the first workflow waiting on each job limit, if any of these batches belongs to a finished step.
+    """Wake the next workflow that is waiting for each job limit, if one of these batches' steps has ended.
 
-    A finished step starts no more jobs, so other workflows can use the capacity that its batches have freed.
-    Returns the number of signals queued.
+    An ended step starts no more jobs, so another workflow can use its share of the limits. Returns the number
+    of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -233,7 +235,7 @@ async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapa
 async def count_claims(
     conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Count jobs that a worker has just claimed against the concurrency and start limits in `capacity`.
+    """Add the jobs that a worker has just claimed to the usage of each job limit in `capacity`.
 
     `claimed` holds `(job id, attempt)` pairs.
     """
@@ -420,7 +422,7 @@ async def validate_toolset(conn: Connection, toolset: str | None) -> None:
 
 
 async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
-    """Count the jobs that are already running against a new job limit, so that it does not start at zero."""
+    """Initialize the usage of a new job limit with the jobs that are already running."""
     running = select(
         literal(limit.id, Uuid), jobs.c.workspace_id, jobs.c.id, jobs.c.attempt, jobs.c.picked_at
     ).where(

@@ -76,20 +76,21 @@ ORDER BY kind, value
 
 
 async def skip_jobs(conn: Connection, job_ids: Sequence[UUID], reason: str = OUT_OF_SCOPE) -> int:
-    """Skip those of the given jobs that are pending, and return their count."""
+    """Mark the pending jobs among `job_ids` as skipped, and return how many there were."""
     return await _skip_and_publish(conn, _SKIP_JOBS, list(job_ids), reason)
 
 
 async def skip_excluded(conn: Connection, job_ids: Sequence[UUID]) -> int:
-    """Skip those of the given pending jobs that a scan exclusion forbids, and return their count."""
+    """Mark the given pending jobs as skipped if they would scan an excluded host or port. Return how many."""
     return await _skip_and_publish(conn, _SKIP_EXCLUDED, list(job_ids))
 
 
 async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
     """Mark a batch's pending jobs as skipped if they would scan something excluded, and return their count.
 
-    Jobs that another transaction has locked are left alone. Uses the index `jobs_dispatched`.
+    Jobs that another transaction has locked are left alone.
     """
+    # Uses the index jobs_dispatched.
     return await _skip_and_publish(conn, _SKIP_DISPATCHED, dispatch_id)
 
 

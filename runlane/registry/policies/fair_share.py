@@ -76,8 +76,9 @@ class ShareKey:
 async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collection[UUID] = ()) -> SharedUsage:
     """Return a workspace's usage of the shared workers for one group of tools.
 
-    The batches in `exclude` are not counted. Uses the index `dispatches_queued`.
+    The batches in `exclude` are not counted.
     """
+    # Uses the index dispatches_queued.
     queue = names.shared_scan_queue(key.toolset)
     return await query.fetch_one(
         conn, _USAGE, SharedUsage, queue, key.workspace_id, key.toolset, list(exclude)
@@ -85,10 +86,10 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Return a workspace's usage of the scan workers that all workspaces share, under a lock.
+    """Take a lock, and return a workspace's usage of the scan workers that all workspaces share.
 
-    Call this to decide whether a shared worker may take the batch `dispatch_id`, which is not counted in the
-    usage. The lock serializes these decisions for the group of tools in `key`.
+    Call this to decide whether a shared worker may take the job batch `dispatch_id`. The usage does not
+    include that batch. The lock allows one such decision at a time per group of tools.
     """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -1,14 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Rate limits: caps on packets or requests per second for a target, network or workspace.
 
-A limit applies across all workers, so each job is granted a share of it when a worker claims the job. The
-claims of one workspace are serialized. A share stays allocated while its attempt is in progress, and slightly
-longer if the worker may not know that the attempt has ended.
+A limit applies across all workers. When a worker claims a job, the job is granted a share of the limit, such
+as 100 of 1,000 packets per second. The claims of one workspace are serialized. A job keeps its share until
+its attempt ends, or slightly longer if the worker may still be scanning.
 
-Reservations keep jobs that need a small share from starving those that need a large one. Once other steps
-have overtaken a waiting step `MAX_BYPASSES` times, the limit is reserved for it: steps of equal or lower
-priority get no share until it has got its own. A workspace has one reservation at a time, so two steps cannot
-deadlock. A reservation expires if its step stops trying to dispatch.
+Jobs that need small shares could starve a step whose jobs need a large one. To prevent that, the limit is
+reserved for a waiting step once other steps have overtaken it `MAX_BYPASSES` times. Steps of equal or lower
+priority then get no share until the waiting step has one. A workspace has one reservation at a time, so two
+steps cannot deadlock. A reservation expires if its step stops trying to start jobs.
 """
 
 from collections import Counter
@@ -190,9 +190,9 @@ async def _announce_change(
 
 @dataclass(frozen=True, slots=True)
 class RateReservation:
-    """A reservation of rate limit capacity for a step that has waited while other steps kept going first.
+    """Rate limit capacity that is set aside for one step, because other steps have overtaken it too often.
 
-    `keys` holds the ids of the targets, networks or workspace that the limits belong to.
+    `keys` identifies the reserved limits by the id of their target, network or workspace.
     """
 
     step: StepKey
@@ -254,9 +254,9 @@ SELECT EXISTS (SELECT FROM served)
 
 
 async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
-    """Return the workspace's reservation of rate limit capacity for a long-waiting step, or None.
+    """Return the rate limit capacity that the workspace has set aside for a long-waiting step, or None.
 
-    The result's `has_precedence` tells whether `step` must wait for the step that holds the reservation.
+    In the result, `has_precedence` is true if the capacity is for another step that must go before `step`.
     """
     row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
     return (
@@ -362,7 +362,7 @@ UNION ALL SELECT id, name FROM internal_networks WHERE workspace_id = $1 AND id 
 
 @dataclass(slots=True)
 class RateCapacity:
-    """The packets or requests per second that a workspace's rate limits still allow one tool's jobs."""
+    """A workspace's rate limits and how much of each is still free, for the jobs of one tool."""
 
     workspace_id: UUID
     rates: dict[Hashable, RateBudget] = field(default_factory=dict)
@@ -375,10 +375,10 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return the keys in `rates` of a job's rate limits: the ids of its target, network and workspace.
+        """Return the ids of a job's target, network and workspace, to look up its limits in `rates`.
 
-        As a side effect, a target that is not in `rates` yet is added with the platform's per-target limit,
-        if there is one.
+        If the platform has a default limit per target, this also adds that limit to `rates` for the job's
+        target, unless the target already has an entry.
         """
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
@@ -386,7 +386,7 @@ class RateCapacity:
         return [target_id, job["network_id"], self.workspace_id]
 
     def apply_reservation(self) -> None:
-        """Treat the rate limits that are reserved for another, longer-waiting step as having no capacity."""
+        """Mark rate limits as fully used if they are reserved for another step that has waited longer."""
         for key in (
             self.reservation.keys if self.reservation is not None and self.reservation.has_precedence else ()
         ):
@@ -406,7 +406,7 @@ class RateCapacity:
         )
 
     def select_fitting(self, rows: Sequence[Record]) -> list[Record]:
-        """Return those of the jobs in `rows` that can run together within the rate limits, in order."""
+        """Return the jobs in `rows` that can run together within the rate limits, keeping their order."""
         if not self.is_paced:
             return list(rows)
         allocator = self.allocator
@@ -421,12 +421,14 @@ async def get_capacity(
     *,
     count_unclaimed: bool,
 ) -> RateCapacity:
-    """Return the packets or requests per second that a workspace's rate limits still allow a tool's jobs.
+    """Return a workspace's rate limits and how much of each is still free for a tool's jobs.
 
-    `step` is an optional `(run id, step id)`. If it is given, the result also holds the lowest rate at which
-    that step's jobs can finish in time. A limit that is reserved for another, longer-waiting step then counts
-    as used up. With `count_unclaimed`, jobs that are queued for workers but have not started also count as
-    using capacity.
+    Rates are in packets or requests per second. If `count_unclaimed` is true, queued jobs count as using
+    capacity, in addition to running jobs.
+
+    Pass `step`, a `(run id, step id)` pair, to get the capacity for one step. A limit that is reserved for a
+    step ahead of it then counts as full. The result's `min_share` is then the lowest rate at which the step's
+    jobs can finish before their timeout.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -464,12 +466,14 @@ async def get_capacity(
 async def allocate_shares(
     conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """Choose the jobs of a batch that the scan rate limits allow to start, and give each a rate.
+    """Divide the free rate limit capacity among the jobs of a batch, and return each job's rate by job id.
 
-    Returns packets or requests per second by job id, or None for a job without a limit. A job for which no
-    capacity is left is removed from the batch, to join a later one. A job that has a limit but whose tool
-    cannot be throttled is marked as skipped. This locks the workspace's rate limits but does not store the
-    rates; call `record_shares` in the same transaction.
+    A rate is in packets or requests per second, or None if the job has no limit. If no capacity is left for a
+    job, it is removed from the batch to run later. If a limit applies but the job's tool cannot be throttled,
+    the job is marked as skipped.
+
+    This locks the workspace's rate limits but does not store the rates. Call `record_shares` in the same
+    transaction to store them.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
@@ -516,10 +520,10 @@ async def record_shares(
 
 
 async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
-    """Record that a step's jobs got rate limit capacity ahead of other steps that were waiting for it.
+    """Record that a step got rate limit capacity ahead of other steps that were waiting for it.
 
-    The count prevents starvation: capacity is reserved for a step that is overtaken too often. The step that
-    got capacity is removed from the waiting list.
+    Each waiting step counts how often it was overtaken, so that capacity can eventually be reserved for it.
+    The step that got the capacity is removed from the waiting list.
     """
     if not written:
         return
@@ -536,7 +540,7 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake runs that may be waiting for the rate capacity that these ended batches have freed.
+    """Wake the runs that may be waiting for a rate limit, because these job batches have stopped using it.
 
     Returns the number of signals queued.
     """

@@ -109,9 +109,10 @@ async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> lis
 async def get_stored_result(
     conn: Connection, workspace_id: UUID, job_id: UUID, attempt: int | None = None
 ) -> StoredResult:
-    """Return the raw result that a worker submitted for a job attempt, by default the latest that has one.
+    """Return the raw result that a worker submitted for a job attempt.
 
-    A result is deleted once it has been added to the inventory.
+    The default is the latest attempt that has a result. A result is available only until it has been added to
+    the inventory.
 
     Raises:
         NotFound: `job.not_found`; `result.gone` if no result was submitted or it has been deleted.

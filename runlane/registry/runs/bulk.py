@@ -1,9 +1,9 @@
 # SQL interpolates only constants; values are bound parameters.
 """Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
-Jobs created after the operation began (`as_of`) are left alone. A cancelled job no longer matches the filter,
-so no cursor is needed and any process can continue after a crash. Concurrent processes each lock a different
-operation.
+Jobs that were created after the operation began (`as_of`) are left alone. A cancelled job no longer matches
+the filter, so any process can continue the operation after a crash, without a cursor. Concurrent processes
+work on different operations.
 """
 
 from dataclasses import asdict, dataclass
@@ -100,9 +100,9 @@ async def begin_cancel(
 
 
 async def advance(conn: Connection) -> bool:
-    """Cancel one chunk of jobs for the bulk cancellation that has waited longest.
+    """Cancel the next chunk of jobs for the bulk cancellation that has waited longest.
 
-    Returns False if there was nothing to do, because all are finished or locked by other processes.
+    Returns False if every bulk cancellation is finished or is locked by another process.
     """
     oldest = select(operations).where(operations.c.finished_at.is_(None)).order_by(operations.c.progressed_at)
     statement = oldest.limit(1).with_for_update(skip_locked=True)
@@ -152,7 +152,8 @@ async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID
 
 
 async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[OperationRow]:
-    """Return one page of a workspace's bulk operations on jobs. Index: `operations (workspace_id, id)`."""
+    """Return one page of a workspace's bulk operations on jobs."""
+    # Uses the index operations (workspace_id, id).
     statement = select(operations).where(operations.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page, OperationRow)
 
@@ -184,7 +185,8 @@ async def _process_chunk(conn: Connection, operation: OperationRow) -> Operation
 
 
 async def _find_jobs(conn: Connection, operation: OperationRow) -> list[Record]:
-    """Return the next chunk of matching pending or running jobs. Index: `jobs_live`."""
+    """Return the next chunk of matching pending or running jobs."""
+    # Uses the index jobs_live.
     filters = operation.filter
     if operation.action is not AuditAction.JOBS_CANCEL:
         return await conn.fetch(_REMAINING_JOBS, filters["run_id"], filters.get("step_id"), cancel.CHUNK_SIZE)

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Cancellation of runs, steps and jobs. The status changes immediately and workers are notified afterwards.
+"""Cancellation of runs, steps and jobs.
 
-Nothing is dispatched or claimed from a cancelled run or step. The first chunk of its jobs is cancelled in the
-same transaction, and a bulk operation cancels the rest. Lock order: run, step, then jobs by id.
+The status changes immediately, and workers are notified afterwards. No more jobs of a cancelled run or step
+can start. The first chunk of its jobs is cancelled in the same transaction, and a background task cancels the
+rest. Lock order: run, step, then jobs by id.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -85,7 +86,7 @@ class OperationRow:
 
 @dataclass(frozen=True, slots=True)
 class CancelResult:
-    """The result of a cancellation. `jobs` counts the jobs that it cancels, and is 0 if it is repeated."""
+    """The result of a cancellation. `jobs` is the number of affected jobs, or 0 for a repeated request."""
 
     run_id: UUID
     jobs: int
@@ -229,8 +230,7 @@ async def cancel_jobs(
 ) -> int:
     """Cancel the pending or running jobs among `job_ids`, notify their workers and return the job count.
 
-    The caller must first call `commands.nudge_runs`, which locks the runs, because the lock order is runs
-    before jobs.
+    Runs must be locked before jobs, so the caller must first lock the jobs' runs with `commands.nudge_runs`.
     """
     rows = await conn.fetch(_cancel_sql("FOR UPDATE"), audit.clean_reason, cause, workspace_id, job_ids)
     await _record_cancellations(conn, rows, audit, cause)

@@ -1,10 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The `project.run.*` and `target.scan.*` events, which report a run's start and end per project and target.
+"""Events that report a run's start and end for its project (`project.run.*`) and targets (`target.scan.*`).
 
-Target events are emitted in chunks in the background. A target's scan counts as failed if any of its jobs
-failed or was skipped because an earlier step failed. If a user cancelled one of its jobs, the target gets no
-end event. Target events are marked as part of a run (`cause` is `run`), so that users do not get a separate
-notification for every target.
+A background task emits the target events in chunks. A target's scan is reported as failed if one of its jobs
+failed, or was skipped because an earlier step failed. If a user cancelled one of its jobs, the target gets no
+end event.
+
+Target events have `cause` set to `run`, which stops users from getting one notification per target.
 """
 
 from functools import cache
@@ -101,11 +102,13 @@ async def queue_scan_events(
 
 
 async def emit_scan_events(conn: Connection) -> bool:
-    """Emit one chunk of `target.scan.*` events for the run that has waited longest for them.
+    """Emit the next chunk of `target.scan.*` events, which report that a target's scan started or ended.
 
-    Returns False if no run is queued or another process is emitting. A retry after a rollback emits the same
-    events. Indexes: `pending_scan_events_due`, `jobs_ended`.
+    `queue_scan_events` requests these events for a whole run, and the oldest request is served first. Returns
+    False if there is no request or another process is emitting. A retry after a rollback emits the same
+    events.
     """
+    # Uses the indexes pending_scan_events_due and jobs_ended.
     # Runs share targets, so concurrent emitters could commit one target's events out of order.
     if not await locks.try_lock(conn, locks.SCAN_EVENTS):
         return False
@@ -125,10 +128,9 @@ async def emit_scan_events(conn: Connection) -> bool:
 
 
 async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:
-    """Return how many of a run's jobs completed and failed for each of `targets`, which are sorted by id.
+    """Count a run's completed and failed jobs for each of `targets`, which must be sorted by id.
 
-    Only targets that should get an event for the end of their scan are returned: those with a completed or
-    failed job and no cancelled one.
+    A target is omitted if it has a cancelled job, or if none of its jobs completed or failed.
     """
     ids = [target["target_id"] for target in targets]
     counts = {
