@@ -521,7 +521,11 @@ class Settings(BaseSettings):
 
     @property
     def session_database_url(self) -> str:
-        """Database URL of the `runlane_system` role for connections with session state, such as LISTEN."""
+        """The database URL for connections that need session state, such as LISTEN.
+
+        It logs in as the `runlane_system` role. The direct URL, which bypasses a connection pooler, is used
+        if set.
+        """
         return self.database_direct_url or self.database_system_url
 
     @property
@@ -550,7 +554,10 @@ class Settings(BaseSettings):
 
     @property
     def work_limits(self) -> AttemptLimits:
-        """The default attempt limit and timeout for kinds of work item that do not set their own."""
+        """The default attempt limit and timeout for items in the work queue.
+
+        Each kind of work item can override them.
+        """
         return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
@@ -626,7 +633,7 @@ class Settings(BaseSettings):
 
     @property
     def platform_urls(self) -> tuple[str, ...]:
-        """Addresses of the platform's own servers, which integrations must never contact."""
+        """The addresses of Runlane's own servers, such as its database. Integrations may not call them."""
         return (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
@@ -635,7 +642,7 @@ class Settings(BaseSettings):
 
     @property
     def secret_key_texts(self) -> list[str]:
-        """Encryption keys, newest first."""
+        """The keys that encrypt stored secrets, as strings, newest first."""
         return self.secret_keys.get_secret_value().replace(",", " ").split()
 
     @property
@@ -651,9 +658,9 @@ def variable(name: str) -> str:
 
 
 def invalid_settings(problems: Iterable[str]) -> Invalid:
-    """Build the error that stops a process at startup because of invalid settings.
+    """Build the `settings.invalid` error that stops a process at startup.
 
-    Each of `problems` names a variable and a remedy.
+    Each string in `problems` should name an invalid environment variable and say how to fix it.
     """
     return Invalid("\n".join(problems), code="settings.invalid")
 
@@ -680,9 +687,10 @@ def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
 
 
 def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
-    """Return a warning for each environment variable that is ignored in favor of its `RUNLANE_*` synonym.
+    """Return a warning for each setting that has conflicting values under two environment variable names.
 
-    There is no warning if both have the same value.
+    Some `RUNLANE_*` variables have an alternative name, listed in `ALIASES`. If both are set, the `RUNLANE_*`
+    variable wins.
     """
     variables = environment if environment is not None else dict(os.environ)
     return [

@@ -1,7 +1,7 @@
 """S3 object storage for raw job results, screenshots and audit archives.
 
-A result's key contains the id of its job batch and a random part, so results are never overwritten. If a
-result is uploaded several times, the database records which object is used.
+Every upload of a job batch's result gets a new key with a random part, so no result is ever overwritten. If
+the same result is uploaded twice, the database records which of the objects to use.
 """
 
 import asyncio
@@ -65,9 +65,9 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True, slots=True)
 class UploadSigner:
-    """A signer of upload URLs that accept exactly one body size.
+    """Creates presigned S3 upload URLs that accept only a body of the stated size.
 
-    The minio client signs only the host, so its URLs accept any size. This also signs `content-length`.
+    The minio client cannot do this, because it does not sign the `content-length` header.
 
     Source: AWS, Authenticating Requests: Using Query Parameters (Signature Version 4).
     """
@@ -132,9 +132,9 @@ class CorruptObject(Exception):
 
 
 class StorageRejected(Unavailable):
-    """An error for object storage that rejects the settings or has an untrusted certificate.
+    """The object storage server rejected the configured settings, or its TLS certificate is not trusted.
 
-    Retrying alone will not help.
+    Retrying will not help until the configuration is fixed.
     """
 
 
@@ -172,7 +172,7 @@ def object_key(workspace_id: UUID, dispatch_id: UUID) -> str:
 
 
 def is_object_key(key: str, workspace_id: UUID, dispatch_id: UUID) -> bool:
-    """Return whether `object_key` could have generated this key for this batch."""
+    """Return whether `key` is a well-formed storage key for a result of this workspace and job batch."""
     folder, _, name = key.rpartition("/")
     return folder == f"{workspace_id}/{dispatch_id}" and _OBJECT_NAME.fullmatch(name) is not None
 
@@ -183,7 +183,7 @@ def keys_older_than(objects: Sequence[StoredObject], cutoff: datetime) -> list[s
 
 
 def parse_workspace_id(key: str) -> UUID | None:
-    """Return the workspace in a result key, or None if the key has another format."""
+    """Return the workspace id from the storage key of a job result, or None for any other kind of key."""
     workspace, _, rest = key.partition("/")
     try:
         workspace_id, dispatch_id = UUID(workspace), UUID(rest.partition("/")[0])
@@ -221,7 +221,7 @@ class Storage:
         )
 
     def screenshot_bucket(self) -> "Storage":
-        """Return the screenshot bucket on the same server."""
+        """Return a `Storage` for screenshots that uses the same server and settings as this one."""
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
     async def exists(self) -> bool:

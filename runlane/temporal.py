@@ -24,7 +24,10 @@ async def connect(
     identity: str | None = None,
     rpc_metadata: Mapping[str, str] | None = None,
 ) -> Client:
-    """Create a Temporal client. With `lazy`, it connects on its first call and cannot be used for a worker.
+    """Create a Temporal client.
+
+    With `lazy`, the client does not connect until its first call. A lazy client cannot be used for a Temporal
+    worker.
 
     Raises:
         RuntimeError: The server is unreachable, or it rejected the handshake or the API key.
@@ -49,7 +52,10 @@ async def connect(
 
 
 def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]] = ()) -> "aio.Channel":
-    """Create a channel for raw gRPC calls, each of which must carry `call_metadata`."""
+    """Create a gRPC channel for calling Temporal without its SDK.
+
+    Each call on the channel must send the headers that `call_metadata` returns.
+    """
     from grpc import aio, ssl_channel_credentials  # Most processes do not need this large library.
 
     if not config.uses_tls:

@@ -1,6 +1,7 @@
-"""Rendering of reports. Scanned hosts control much of the text, so each format escapes all of it.
+"""Rendering of reports as HTML, JSON, CSV or SARIF.
 
-Renderers import their dependencies lazily, because the CLI loads this module at startup.
+Much of a report's text comes from scanned hosts and is untrusted, so every renderer escapes all text.
+Renderers import their dependencies lazily, to keep CLI startup fast.
 """
 
 import csv

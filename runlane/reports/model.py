@@ -34,9 +34,9 @@ _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A report's content, which is also its JSON format.
+    """The content of a scan report. The JSON format is this object, serialized.
 
-    Only a run's report has `run`, `summary` and `diff`.
+    `run`, `summary` and `diff` are set only in a report about one run.
     """
 
     generated_at: datetime
@@ -62,10 +62,11 @@ class Report:
 async def build_report(
     conn: Connection, workspace_id: UUID, run_id: UUID | None = None, target_id: UUID | None = None
 ) -> Report:
-    """Report what a run observed, or else the current inventory of a target or of the workspace.
+    """Build a report about one run, one target or, if neither ID is given, the whole workspace.
 
-    A run's report shows values as the run saw them where their history is stored. Fields without a history,
-    such as a finding's evidence and triage status, show their current values.
+    A target or workspace report shows the current inventory. A run report shows what the run observed at the
+    time. The exceptions are fields whose past values are not stored, such as a finding's evidence and triage
+    status: these show their current values.
 
     Raises:
         NotFound: `run.not_found`, `target.not_found`.

@@ -23,7 +23,11 @@ _PROPERTIES: Final = (
 
 
 def build_sarif(report: Report) -> dict[str, object]:
-    """Return a SARIF log with a rule per check, a result per finding and notices of what was not scanned."""
+    """Convert a report to a SARIF log.
+
+    Each vulnerability check becomes a SARIF rule, and each finding a result. Anything that was not scanned is
+    listed in the log's notifications.
+    """
     rules: dict[str, object] = {}
     for finding in (*report.findings, *report.suppressed):
         if finding.check_id not in rules:

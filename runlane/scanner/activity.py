@@ -1,7 +1,7 @@
-"""The scan worker's Temporal activity: claim a batch, run its jobs and submit their results to the API.
+"""The scan worker's Temporal activity: claim a batch of jobs, run them and submit their results to the API.
 
-Job outcomes are taken from these submissions, not from the activity's return value. A job for which no
-outcome was submitted is dispatched again.
+The server learns each job's outcome from the submitted results, not from the activity's return value. If no
+result is submitted for a job, the server queues the job again.
 """
 
 import asyncio
@@ -146,7 +146,7 @@ class BatchExecution:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the batch is making progress: its tools are responsive, or it is waiting for the API."""
+        """Whether the batch is healthy: its tools are producing output, or it is waiting for the API."""
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 
     def open_attempts(self) -> list[tuple[str, int]]:
@@ -245,7 +245,7 @@ class BatchExecution:
         )
 
     def _schedule_flush(self) -> None:
-        """Start the timer that sends finished jobs' results to the API, so that several are sent together."""
+        """Start a timer that submits the results of finished jobs, so that several can share one request."""
         if self._flush_timer is None:
             loop = asyncio.get_running_loop()
             self._flush_timer = loop.call_later(self._host.limits.flush_after_s, self._flush)

@@ -16,7 +16,7 @@ from runlane.tools.targets import TargetKind
 
 @dataclass(frozen=True, slots=True)
 class EarlyOutcome:
-    """The outcome of a job that ends before its scan tool starts, for example as its address is forbidden."""
+    """The outcome of a job that ends before its scan tool starts, such as a job for an excluded host."""
 
     outcome: Outcome
     error: str
@@ -26,10 +26,10 @@ class EarlyOutcome:
 
 
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
-    """Resolve a job's host and return the job with one IP address that it is allowed to scan.
+    """Resolve a job's host, and return the job with the one permitted IP address that its tool must scan.
 
-    If the tool should not start, this returns the job's outcome instead: skipped if the address is forbidden,
-    completed without records if the host does not resolve, or a retryable failure if DNS timed out.
+    If the tool should not start, return the job's outcome instead. For example, a forbidden address skips the
+    job, an unknown host completes it without records, and a DNS timeout fails it with a retryable error.
     """
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
@@ -64,7 +64,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
-    """Return the tool options of a job's batch, extended with that job's own exclusions and rate limit.
+    """Return a copy of a batch's tool options with one job's scan exclusions and rate limit added.
 
     Raises:
         BadInput: The job's exclusions are invalid.

@@ -89,14 +89,14 @@ class ToolBatch(ABC):
         self._is_stopped = False
 
     def open_jobs(self) -> list[ClaimedJob]:
-        """Return the jobs that have no outcome yet. After `run` returns, these are the interrupted jobs."""
+        """Return the unfinished jobs. If `run` has already returned, these jobs were interrupted."""
         return self._tracker.open_jobs()
 
     def take_finished(self) -> list[AttemptResult]:
         return self._tracker.take_finished()
 
     def cancel(self, job_id: str, attempt: int) -> bool:
-        """Stop a job and discard its records. Return False if this attempt is unknown or already finished."""
+        """Stop a job attempt and discard its records. Return False if it is unknown or has finished."""
         if not self._tracker.has_open_attempt(job_id, attempt):
             return False
         self._cancel_job(job_id)
@@ -124,12 +124,12 @@ class ToolBatch(ABC):
 
 
 class ProbeBatch(ToolBatch):
-    """A batch of jobs that one process of a built-in scanner (probe) runs.
+    """A batch of jobs that all run in one process of a built-in scanner (probe).
 
-    If the process crashes, its running jobs fail and a new process gets the rest. A process that completed
-    all its jobs is reused for the next batch of the same tool, because starting a process takes longer than
-    running most batches. Reuse is limited to one scan run, so that a process never sees another run's targets
-    or secrets.
+    If the process crashes, the jobs that it was running fail, and a new process runs the remaining jobs.
+
+    Starting a process is slower than most batches, so a process is reused for later batches of the same tool
+    and scan run. It is never shared between runs, to keep their targets and secrets apart.
     """
 
     _tracker: ProbeTracker
@@ -199,9 +199,10 @@ class ProbeBatch(ToolBatch):
         )
 
     async def _read_output(self, child: ChildProcess) -> ExitInfo | None:
-        """Handle a child process's output until it exits, and return how it exited.
+        """Send the batch's jobs to a scanner process, and handle its output.
 
-        Returns None, without waiting for the exit, as soon as the batch no longer needs the process.
+        Returns the exit status of the process. Returns None if the batch finishes or is stopped while the
+        process is still running.
         """
         self._child = child
         self._last_output_at = self._loop.time()

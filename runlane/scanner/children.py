@@ -64,11 +64,10 @@ class _StderrBuffer(asyncio.Protocol):
 
 
 def _open_pipe(descriptor: int, mode: str) -> FileIO:
-    """Wrap a pipe's file descriptor for an asyncio transport, in such a way that it is closed exactly once.
+    """Return a file object for a pipe's descriptor, for use by an asyncio transport.
 
-    asyncio's own loop closes only the file object, but uvloop also closes the descriptor itself. Under uvloop
-    the file object must therefore leave the descriptor alone: a second close could hit an unrelated file that
-    another thread has just opened under the same number.
+    The descriptor must be closed exactly once, because another thread may reuse its number right away. uvloop
+    closes the descriptor itself, so the file object closes it only under asyncio's standard loop.
     """
     return FileIO(descriptor, mode, closefd=isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop))
 
@@ -118,7 +117,7 @@ class _ChildPipes:
             self._is_reading = False
 
     def schedule_eof(self) -> None:
-        """Close an exited child process's output streams after a short delay for reading what remains."""
+        """Close the pipes of a child process that has exited, after a short delay to read any last output."""
         self._abort_stdin()
         asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._force_eof)
 
@@ -144,7 +143,7 @@ class _ChildPipes:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """A child process to start, with its limits: either a built-in scanner (probe) or a command line."""
+    """The settings for starting a child process: a built-in scanner or command line, and its limits."""
 
     attempt: str
     """Value of RUNLANE_ATTEMPT, which marks the process and its descendants. At most 199 bytes."""
@@ -176,8 +175,9 @@ def call_periodically(
 ) -> Iterator[None]:
     """Call `callback(was_paused)` every `interval_s` seconds until the `with` block ends.
 
-    `was_paused` is true if the call is more than one interval late, which means that this process was
-    stalled. A callback that watches a child process should then not take the lack of output for a hang.
+    `was_paused` is true if the call is more than one interval late, because this process was stalled. Nothing
+    was read from child processes during the stall, so the callback should not conclude that a silent child
+    has hung.
     """
     periodic = _PeriodicCall(callback, interval_s)
     try:
@@ -285,10 +285,10 @@ class ChildProcess:
 
 @dataclass(slots=True)
 class _StartPacing:
-    """The timing of the latest process start for one kind of reusable child process.
+    """State for spacing out the starts of scanner processes of one kind.
 
-    `Launcher.wait_for_idle` uses it to decide how long to wait for an idle process before allowing another
-    start.
+    For `interval_s` seconds after `last_start_at`, a new batch waits for an idle process instead of starting
+    another one.
     """
 
     interval_s: float
@@ -298,9 +298,9 @@ class _StartPacing:
 
 
 class Launcher:
-    """A client of the launcher, the long-lived process that starts scan tools.
+    """A client of the launcher, a long-lived helper process that starts scan tools.
 
-    It restarts a crashed launcher.
+    If the launcher crashes, this client restarts it.
     """
 
     def __init__(self) -> None:
@@ -340,14 +340,15 @@ class Launcher:
             pacing.released.set()
 
     async def wait_for_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
-        """Take an idle child process kept under `key`, or return None if the caller should start a new one.
+        """Return an idle child process for reuse, or None if the caller should start a new one.
 
-        Only a process that has at least `timeout_s` left before its time limit is returned.
+        The process must have been saved by `keep_idle` under `key`, and must have at least `timeout_s`
+        seconds left before its time limit.
 
-        If a process for `key` has only just been started, this waits briefly for one to become idle, so that
-        a burst of short job batches shares a few processes. The wait is halved each time another process is
-        started, so the total delay stays below twice `START_INTERVAL_S`.
+        If another process was just started for `key`, this first waits briefly for a process to become idle.
+        A burst of short batches then shares a few processes.
         """
+        # Each start halves the wait, so the total delay stays below twice START_INTERVAL_S.
         loop = asyncio.get_running_loop()
         pacing = self._get_pacing(key, loop.time())
         async with pacing.first_in_line:

@@ -1,9 +1,7 @@
 """The HTTP client with which a scan worker calls the API.
 
-Calls raise `Refused` or a subclass for permanent errors and `Unavailable` for transient ones. Every call is
-safe to retry: claims carry an idempotency key and results identify their attempt.
-
-It uses aiohttp, which needs far less CPU time per request than httpx.
+Calls raise `Refused` or a subclass for permanent errors, and `Unavailable` for transient ones. Every call is
+safe to retry. The client uses aiohttp, which needs far less CPU time per request than httpx.
 """
 
 import asyncio
@@ -82,7 +80,7 @@ _RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
 
 
 class WorkerApi:
-    """Client with one connection pool for the API and one for uploads to the bucket."""
+    """A scan worker's HTTP client for calling the API and for uploading results to object storage."""
 
     def __init__(self, base_url: str) -> None:
         self._url = base_url.rstrip("/") + _PREFIX
@@ -145,7 +143,11 @@ class WorkerApi:
     async def stage_results(
         self, header: Mapping[str, object] | bytes, body: bytes | None
     ) -> protocol.StageResponse:
-        """Submit job results. `header` is a JSON object, which may already be encoded."""
+        """Submit job results to the API.
+
+        `header` holds the job outcomes, as a mapping or as encoded JSON. `body` holds the scan records, if
+        they are sent in this request.
+        """
         request = header if isinstance(header, bytes) else orjson.dumps(header)
         if body is not None:
             request = b'%b,"body":"%b"}' % (request.removesuffix(b"}"), base64.b64encode(body))
@@ -153,7 +155,7 @@ class WorkerApi:
         return protocol.parse_response(protocol.StageResponse, response)
 
     async def upload(self, dispatch_id: str, body: bytes) -> protocol.StagedObject:
-        """Upload a result to the bucket through a new presigned URL."""
+        """Ask the API for a presigned URL, and use it to upload job results to object storage."""
         sha256 = hashlib.sha256(body).hexdigest()
         request = {"dispatch_id": dispatch_id, "size": len(body), "sha256": sha256}
         slot = protocol.parse_response(protocol.UploadSlot, await self._post("/uploads", request))

@@ -44,7 +44,10 @@ class ResourceLimits:
 
 
 def enter_own_session(launcher_pid: int, name: str) -> None:
-    """Call `setsid`, and on Linux set this process's name and have it killed if its parent dies."""
+    """Move this process into a new session with `setsid`.
+
+    On Linux, also set the process name, and have the kernel kill the process if its parent dies.
+    """
     os.setsid()
     if _IS_LINUX:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
@@ -63,7 +66,10 @@ def reset_process() -> None:
 
 
 def redirect_stdio(stdin: int, stdout: int, stderr: int) -> None:
-    """Install three descriptors (all above 2) as the standard streams and close all others."""
+    """Make three file descriptors this process's stdin, stdout and stderr, and close all others.
+
+    All three descriptors must be greater than 2.
+    """
     for number, fd in enumerate((stdin, stdout, stderr)):
         os.dup2(fd, number, inheritable=True)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
@@ -78,17 +84,20 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace this process's environment, and label it as a scan tool with `RUNLANE_ATTEMPT=<mark>`."""
+    """Replace this process's environment variables with `environment` plus `RUNLANE_ATTEMPT=<mark>`.
+
+    That variable identifies the process as a scan tool, so that leftover processes can be found and killed.
+    """
     os.environ.clear()
     os.environ.update(environment)
     set_mark(mark)
 
 
 def set_mark(mark: str) -> None:
-    """Set the environment variable `RUNLANE_ATTEMPT`, by which tool processes are recognized, to `mark`.
+    """Set the environment variable `RUNLANE_ATTEMPT`, which identifies this process as a scan tool.
 
-    The value is also written to the memory behind `/proc/<pid>/environ`. In a process that forked without an
-    exec, that file would otherwise keep showing the parent's environment.
+    Other processes read the variable from `/proc/<pid>/environ`. That file ignores changes to `os.environ`,
+    so this also overwrites the memory that the file shows.
     """
     if _MARK_ADDRESS:
         ctypes.memmove(_MARK_ADDRESS, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
@@ -96,7 +105,10 @@ def set_mark(mark: str) -> None:
 
 
 def marked_processes() -> Iterator[tuple[int, str]]:
-    """Yield the PID and `RUNLANE_ATTEMPT` value of this user's tool processes, if /proc exists."""
+    """Yield `(pid, value of RUNLANE_ATTEMPT)` for each scan tool process of the current user.
+
+    Yields nothing on systems without /proc.
+    """
     return processes.marked_processes(MARK)
 
 

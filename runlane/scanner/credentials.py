@@ -1,7 +1,7 @@
 """Storage and rotation of the token with which a scan worker authenticates.
 
-A new token is saved before its first use, and only that use invalidates the old one. The token on disk is
-therefore always valid, even if the worker crashes during a rotation.
+The API accepts the old token until the worker first uses the new one, and the worker saves the new token
+before using it. The token on disk is therefore always valid, even after a crash during a rotation.
 """
 
 import asyncio
@@ -76,8 +76,8 @@ class TokenRotator:
     async def rotate(self) -> None:
         """Request a new authentication token for this worker, save it and switch to it.
 
-        A transient error is only logged, because the next heartbeat calls this again. Calls are serialized,
-        because only the most recently issued token is valid.
+        Transient errors are logged and not raised, because the rotation is tried again at the next heartbeat.
+        Concurrent calls run one at a time, because each new token invalidates the one requested before it.
 
         Raises:
             Refused: The worker was replaced or revoked.

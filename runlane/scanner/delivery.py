@@ -18,7 +18,7 @@ REDELIVERY_INTERVAL_S: Final = 5.0
 
 
 class ResultSender:
-    """A sender of job results, which saves (spools) them to disk while the API is unavailable."""
+    """Sends job results to the API, and saves them to disk while the API is unavailable."""
 
     def __init__(self, api: WorkerApi, spool: Spool, inline_bytes: int) -> None:
         self._api = api

@@ -30,10 +30,13 @@ class JoinFailed(Exception):
 
 
 async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> JoinResponse:
-    """Register this worker with the API, using its saved credential or else the enrollment key.
+    """Register this worker with the API, and return the API's response, including the worker's token.
 
-    A newly issued credential is saved. Retries indefinitely while the API is unavailable or considers this
-    worker's previous process alive. The returned response always includes the worker's token.
+    The worker authenticates with its saved credential. If it has none, it uses the enrollment key and saves
+    the credential that it receives.
+
+    Retries without limit while the API is unavailable, or while the API believes that this worker's previous
+    process is still running.
 
     Raises:
         JoinFailed: The API rejected the worker.
@@ -63,7 +66,10 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
 
 
 def _handle_rejection(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
-    """Handle the API's refusal to register this worker: return to retry, or raise `JoinFailed` to give up."""
+    """Raise `JoinFailed` if the API's refusal to register this worker is permanent.
+
+    If this function returns, the caller should try to register again.
+    """
     if isinstance(error, Conflict) and error.code == names.IDENTITY_CONFLICT_CODE:
         log.warning("join_identity_conflict", detail=error.detail)
     elif (

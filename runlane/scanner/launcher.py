@@ -1,12 +1,13 @@
-"""The launcher: a resident fork server that starts and reaps a scan worker's tools.
+"""The launcher: a long-lived helper process that starts scan tools on behalf of a scan worker.
 
-Forking the worker itself is unsafe and slow because it has threads and a Temporal client. The launcher is
-single-threaded and preloads the probes, so starting one costs only a fork. If the worker dies, the socket
-closes and the launcher kills every process group.
+The worker cannot fork safely, because it has threads and a Temporal client. The launcher is single-threaded
+and has already imported the built-in scanners, so it can start one with just a fork. If the worker dies, the
+launcher kills all tools.
 
-The protocol is JSON Lines over a socket pair. Requests are `{"kill": id}`, or a `LaunchRequest` with the
-stdin, stdout and stderr descriptors attached. Replies are `{"id", "error"}`, or `{"id", "pid"}` followed by
-`{"id", "exit", "wall_exceeded"}`, where `exit` is -n for signal n.
+The two processes exchange JSON Lines over a socket pair. To start a tool, the worker sends a `LaunchRequest`
+with the tool's stdin, stdout and stderr descriptors attached. The launcher replies `{"id", "pid"}`, or
+`{"id", "error"}` on failure. When the tool exits, the launcher sends `{"id", "exit", "wall_exceeded"}`, where
+`exit` is -n for signal n. To kill a tool, the worker sends `{"kill": id}`.
 """
 
 import errno

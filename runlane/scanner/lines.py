@@ -1,6 +1,7 @@
-"""Parsing of scan tools' untrusted output into lines, and of the built-in scanners' JSON Lines.
+"""Splitting of scan tools' untrusted output into lines, and parsing of the built-in scanners' JSON Lines.
 
-`RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating them.
+The dataclasses `RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating
+them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -71,7 +72,7 @@ class DoneLine:
 
 @dataclass(frozen=True, slots=True)
 class InvalidLine:
-    """An output line of a built-in scanner that cannot be parsed, so its job is unknown."""
+    """An output line of a built-in scanner that could not be parsed. It may belong to any running job."""
 
 
 ProbeLine: TypeAlias = TickLine | RecordLine | DoneLine | InvalidLine
@@ -154,10 +155,11 @@ def encode_mark(mark: str) -> bytes:
 
 
 class ProbeArgv:
-    """Builds the description of a built-in scanner's job that users see in place of a command line.
+    """Builds the command line that users see for a job of a built-in scanner.
 
-    It consists of the scanner's Python module and the job's JSON input line, with long values abbreviated.
-    Users can repeat the job by piping such a line to `python -m <module>`.
+    These scanners are forked and have no real command line. Users instead see the scanner's Python module and
+    the job's JSON input, with long values shortened. To repeat the job, pipe such input to
+    `python -m <module>`.
     """
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:

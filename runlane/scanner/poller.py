@@ -89,9 +89,10 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
 
 
 def count_polls(queue: AssignedQueue, queues: Sequence[AssignedQueue]) -> int:
-    """Return how many Temporal polls a scan worker keeps open at once on the task queue `queue`.
+    """Return how many concurrent Temporal polls this scan worker should use for the task queue `queue`.
 
-    The worker's total is divided among its `queues` in proportion to their capacity.
+    All of the worker's `queues` share a budget of polls. A queue that can run more batches at once gets a
+    larger share.
     """
     share = _POLL_BUDGET * queue.slots // sum(each.slots for each in queues)
     return max(_MIN_POLLS, min(queue.slots // _SLOTS_PER_POLL, share))
@@ -175,10 +176,9 @@ class _RunningWorker:
         return cls(worker, asyncio.create_task(worker.run()))
 
     async def wait(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
-        """Wait until the Temporal worker fails or one of the two events is set.
+        """Wait until the Temporal worker fails, `stop` is set or `renewal` is set.
 
-        Setting `stop` shuts the worker down. Setting `renewal` makes this return with the worker still
-        running.
+        If `stop` is set, the worker is shut down first. If only `renewal` is set, the worker is left running.
         """
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]
@@ -197,12 +197,12 @@ class _RunningWorker:
                 await asyncio.wait([self.task])
 
     async def shut_down(self, timeout_s: float) -> None:
-        """Shut the Temporal worker down gracefully, waiting at most `timeout_s` for a stuck connection.
+        """Shut the Temporal worker down gracefully, waiting at most `timeout_s` seconds.
 
-        After the timeout, the shutdown is left to continue in the background. Cancelling it would leave the
-        worker registered in the Temporal SDK, which would keep sending heartbeats for it until the process
-        exits.
+        After a timeout, the shutdown continues in the background.
         """
+        # Do not cancel the worker on timeout: the Temporal SDK would keep it registered, and would send
+        # heartbeats for it until the process exits.
         shutdown = asyncio.create_task(self.worker.shutdown())
         try:
             done, _ = await asyncio.wait([self.task], timeout=timeout_s)

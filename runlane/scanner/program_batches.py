@@ -214,9 +214,10 @@ class PerJobBatch(ProgramBatch):
 class SharedProcessBatch(ProgramBatch):
     """A batch whose jobs all run in one process of an external program.
 
-    Each output record is matched to its jobs by a key, such as the scanned address. If the process fails, it
-    is unknown which job caused that. The jobs are therefore split into two halves that are retried
-    separately, repeatedly until the batch's deadline, so that one bad job does not fail the others.
+    Each output record is matched to its jobs by a key, such as the scanned address.
+
+    One bad job can make the whole process fail. To isolate that job, a failed group of jobs is split in half
+    and each half is retried. The splitting repeats as needed until the batch's deadline.
     """
 
     def __init__(
@@ -261,12 +262,13 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Divide the batch's jobs into groups that can each run in one process of the scan program.
+        """Divide the batch's jobs into groups that can each share one process of the scan program.
 
-        The jobs of a group have the same scan exclusions. A rate-limited job runs alone, because the program
-        could spend a group's combined rate on a single target. Some programs connect through the worker's
-        proxy, which maps each host name to one IP address. With those, a job also runs alone if an earlier
-        job has the same host name but another address.
+        Jobs share a process only if they have the same scan exclusions. A job with a rate limit runs alone,
+        because the program cannot limit the rate per target.
+
+        Some programs connect through a proxy that allows one IP address per host name. For those programs, a
+        job also runs alone if an earlier job uses another address for the same host name.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
@@ -301,10 +303,11 @@ class SharedProcessBatch(ProgramBatch):
     async def _run_group(
         self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
     ) -> list[list[ToolJob]]:
-        """Run a group of jobs in one process, and return the groups of jobs that must be run again.
+        """Run a group of jobs in one process, and return the groups to retry.
 
-        If the program failed and there is time to retry, these are the two halves of the group, to isolate
-        the job at fault. If the helper process that starts programs crashed, it is the whole group.
+        If the program fails and time remains, the two halves of the group are returned, to isolate the job
+        that caused the failure. If the launcher (the process that starts programs) crashes, the whole group
+        is returned. Otherwise the list is empty.
         """
         async with open_network(self._adapter, jobs, options) as network:
             result = await self._run_child(jobs, options, network, deadline)
@@ -360,8 +363,8 @@ class SharedProcessBatch(ProgramBatch):
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
         """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.
 
-        `by_key` maps a record's key, such as an address or URL, to job ids. A record with an unknown key is
-        discarded. So that users see this, it is reported as a rejected record of the first unfinished job.
+        `by_key` maps a record's key, such as an address or URL, to job ids. A record that matches no job is
+        discarded. It is counted as a rejected record of the first unfinished job, so that users notice.
         """
         if not line.strip():
             return

@@ -1,4 +1,4 @@
-"""The DNS server and the address-restricting proxy that an external scan program is told to use."""
+"""The DNS server that an external scan program uses, and the proxy that restricts its connections."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -70,10 +70,9 @@ async def open_network(
 
 
 def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
-    """Add to a job's outcome the IP addresses of its host that were not scanned.
+    """Return a job's outcome with a list of the host's other IP addresses, which the job did not scan.
 
-    This keeps the inventory from marking services on those addresses as closed because the job did not see
-    them.
+    Without this list, the services on those addresses would look absent and be marked as closed.
     """
     note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
     return replace(

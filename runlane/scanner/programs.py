@@ -69,7 +69,7 @@ class ToolRunner(Protocol):
     """The interface for running a batch's scan commands, either as local processes or in containers."""
 
     def work_folder(self) -> AbstractAsyncContextManager[Path]:
-        """Provide a private folder for one run of a scan program, and yield the path that it will see."""
+        """Provide a private folder for one run of a scan program. Yields the path as the program sees it."""
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> ToolExecution:
         """Prepare to run a scan program for a job, without starting it."""

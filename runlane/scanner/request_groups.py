@@ -25,11 +25,12 @@ class _Waiting:
 
 
 class RequestGrouper:
-    """Sends idempotent API requests of one kind, combining those that queue up during an earlier call.
+    """Combines concurrent API requests of one kind into bulk requests. The requests must be idempotent.
 
-    `send_bulk` sends several requests at once and returns a response for each, or None for one that failed. A
-    failed request is sent again on its own with `send_one`, so that its caller gets the error. The same
-    happens to all of them if the API rejects the combined call.
+    Requests that arrive while a call is in progress are sent together with `send_bulk`. That function returns
+    one response per request, or None for a request that failed. Each failed request is repeated alone with
+    `send_one`, so that its caller gets the error. If the API rejects the whole bulk call, every request is
+    repeated alone.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Masking of secrets that a tool echoes in its output, errors or records. Performs no I/O.
+"""Masking of secrets that a scan tool prints in its output, errors or records. Performs no I/O.
 
-Secrets are masked verbatim and in their JSON, URL and base64 encodings. Errors and arguments may be truncated
-in the middle of a secret, so fragments are masked there too.
+Both the plain secret and its JSON, URL and base64 encodings are masked. Error messages and arguments may be
+cut off in the middle of a secret, so partial secrets in them are masked too.
 """
 
 import json
@@ -24,7 +24,7 @@ _GO_JSON_ESCAPES: Final = {ord(character): f"\\u{ord(character):04x}" for charac
 
 
 class SecretMasker:
-    """Masks the secrets that a batch's jobs were given wherever they appear in the scan tool's output."""
+    """Masks the secrets of a job batch, such as API keys, wherever they appear in the scan tool's output."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         values = {
@@ -49,7 +49,7 @@ class SecretMasker:
         return line
 
     def mask_text(self, text: str) -> str:
-        """Mask the secrets in a text, including fragments of them that truncation left behind."""
+        """Mask the secrets in a text, including partial secrets where the text was cut off."""
         text = self._mask_exact(text)
         return self._mask_fragments(text) if self._fragments else text
 

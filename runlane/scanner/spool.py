@@ -50,7 +50,10 @@ class BatchIdentity:
 
 
 def pack_results(identity: BatchIdentity, results: Sequence[AttemptResult]) -> list[ResultPackage]:
-    """Pack job results into as few API submissions as the size limit of each one's header allows."""
+    """Group job results into packages, each of which is one submission to the API.
+
+    A new package is started whenever the JSON header, which lists the job outcomes, would get too large.
+    """
     packages: list[ResultPackage] = []
     group: list[AttemptResult] = []
     lines: list[bytes] = []

@@ -44,7 +44,10 @@ class _RingBuffer:
             self.size_bytes -= len(self.lines.pop(0))
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """Return a job's buffered output from line `number` on, as `(number of the first line, lines)`."""
+        """Return a job's buffered output lines, starting at line `number`, as `(first line number, lines)`.
+
+        The first line number is greater than `number` if older lines have already left the buffer.
+        """
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
         return first, [line.decode(errors="replace") for line in self.lines[skipped:]]

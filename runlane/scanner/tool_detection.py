@@ -44,11 +44,12 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Find and test the scan programs that this host has, for each group of tools (toolset) in `slots`.
+    """Check which groups of scan tools (toolsets) work on this host. The keys of `slots` name the groups.
 
-    A toolset with a missing or broken program is reported as disabled. Pass the folder that jobs use as
-    `work_dir`: the tests run there, so they fail for a sandboxed program, such as a snap, that cannot access
-    it.
+    A toolset is reported as disabled if one of its programs is missing or fails its self-test.
+
+    `work_dir` must be the folder that jobs will use. The self-tests run there, to catch programs that cannot
+    access it, such as snaps.
     """
     detected = DetectedTools()
     for toolset, count in slots.items():
@@ -74,9 +75,9 @@ async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: P
 async def find_program(
     program: Program, names: Sequence[str], launcher: Launcher, work_dir: Path
 ) -> tuple[str, str]:
-    """Return the path and version of the first working executable among `names`.
+    """Return the path and version of the first executable among `names` that passes a test run.
 
-    An executable whose self-test times out is accepted if no other one passes.
+    If none passes, an executable whose test run merely timed out is accepted.
 
     Raises:
         Unavailable: Every candidate is missing, is a different program or fails the self-test.

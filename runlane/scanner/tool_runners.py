@@ -31,7 +31,7 @@ class AvailableTool:
 
 @dataclass(frozen=True, slots=True)
 class UnavailableTool:
-    """A tool that this host cannot run. Its jobs are rejected without using up a retry."""
+    """A scan tool that this host cannot run. The worker rejects its jobs, which does not count as a retry."""
 
     reason: str
 

@@ -124,9 +124,10 @@ class BatchTracker:
             entry.first_parse_error = entry.first_parse_error or reason
 
     def reject(self, job_id: str, reason: str) -> None:
-        """Count an output record of an unfinished job as discarded for `reason`.
+        """Note that one of a job's output records was discarded, and why.
 
-        Unlike `mark_unreadable`, this does not mark the job's result as incomplete.
+        The job must be unfinished. Unlike `mark_unreadable`, this does not mark the job's result as
+        incomplete.
         """
         add_rejection(self._open[job_id].rejected, reason)
 
@@ -173,10 +174,11 @@ class BatchTracker:
 
 
 class ProbeTracker(BatchTracker):
-    """Tracks a batch's jobs, and infers which of them a built-in scanner's process is running.
+    """Tracks a batch's jobs, and works out which of them a built-in scanner is currently running.
 
-    The process runs its jobs in order, `parallelism` at a time. A timeout or crash affects only the jobs that
-    are running, not those still waiting. The `now` arguments are seconds on a monotonic clock.
+    The scanner takes the jobs in order and runs `parallelism` of them at a time. A timeout or crash fails
+    only the running jobs, not the jobs that are still waiting. All `now` arguments are seconds on a monotonic
+    clock.
     """
 
     def __init__(

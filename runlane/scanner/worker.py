@@ -91,10 +91,7 @@ async def run_scan_worker(
 
 @dataclass(frozen=True, slots=True)
 class _ContainerMode:
-    """The container engine and settings of a worker that is allowed to run tools in containers.
-
-    Containers that an earlier worker process left behind have already been removed.
-    """
+    """The container engine and settings of a worker that is allowed to run tools in containers."""
 
     engine: "ContainerEngine"
     settings: ContainerSettings
@@ -137,7 +134,7 @@ async def _container_cleanup(containers: ContainerHost | None, incarnation: str)
 
 
 def _candidate_toolsets(settings: ScanSettings, mode: _ContainerMode | None) -> dict[str, int]:
-    """Return how many batches of each group of tools this worker is configured to run at once.
+    """Return this worker's configured limit of concurrent batches for each group of tools (toolset).
 
     The group `container` is left out unless the worker is allowed to run containers.
     """

@@ -1,4 +1,8 @@
-"""Daily statistics: counters that an event consumer increments, and gauges from a daily snapshot."""
+"""Storage of daily statistics.
+
+Counters, such as failed jobs, are incremented as events arrive. Gauges, such as inventory counts, are
+measured once a day.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -32,7 +36,7 @@ class SeriesQuery:
 
 @dataclass(frozen=True, slots=True)
 class SeriesPoint:
-    """A metric's value for the period that starts on `since`."""
+    """A metric's value for one day, week or month. `since` is the first day of that period."""
 
     metric: str
     kind: StatisticKind
@@ -94,9 +98,9 @@ SELECT workspace_id, day, clock_timestamp() AS taken_at FROM kept WHERE metric =
 
 
 async def increment_counters(conn: Connection, counts: Counter[CounterKey]) -> None:
-    """Add to the daily counters.
+    """Add `counts` to the stored daily counters.
 
-    Not idempotent: the caller must deduplicate events in the same transaction.
+    Calling this twice counts twice, so the caller must filter out duplicate events in the same transaction.
     """
     if rows := [(key.workspace_id, key.metric, key.day, value) for key, value in counts.items()]:
         await conn.execute(_INCREMENT, *zip(*rows, strict=True))
@@ -115,7 +119,8 @@ async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery
 
 
 async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str]) -> dict[str, int]:
-    """Return today's (UTC) value of each counter, or 0 if it has none. Index: the primary key."""
+    """Return today's (UTC) value of each counter in `metrics`, or 0 if nothing has been counted yet."""
+    # Uses the primary key.
     statement = select(daily_statistics.c.metric, daily_statistics.c.value).where(
         daily_statistics.c.workspace_id == workspace_id,
         query.any_of(daily_statistics.c.metric, metrics),
@@ -128,8 +133,8 @@ async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str
 async def take_snapshots(conn: Connection, limit: int) -> int:
     """Save today's inventory counts for up to `limit` workspaces that do not have them yet.
 
-    Returns the number of workspaces handled. The counts stand for the start of the day (UTC), so a workspace
-    gets none on the day that it is created.
+    Returns the number of workspaces whose counts were saved. Workspaces created today (UTC) are skipped,
+    because the counts represent the start of the day.
     """
     events = [
         envelope(

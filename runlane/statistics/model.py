@@ -1,7 +1,7 @@
 """The catalog of daily metrics and the events that affect them. This module does no I/O.
 
-A counter is a sum over events, so their order and batching do not matter. A gauge is a daily snapshot. An
-event counts on the UTC day when it occurred, not when it arrived.
+A counter metric adds up events, such as failed jobs. Each event counts toward the UTC day on which it
+occurred, even if it arrives later. A gauge metric, such as an inventory count, is measured once a day.
 
 Source: event bridge specification, "Lanes"; job registry specification, run events.
 """
@@ -99,7 +99,11 @@ METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(
 
 
 def select_metrics(patterns: Iterable[str]) -> list[str]:
-    """Expand metric names and dotted prefixes (all metrics if empty), or raise `statistic.unknown`."""
+    """Return the sorted names of the metrics that match `patterns`, or of all metrics if there are none.
+
+    A pattern is a full name such as `jobs.failed` or a prefix such as `jobs`. A pattern that matches nothing
+    raises `statistic.unknown`.
+    """
     chosen: set[str] = set()
     for pattern in patterns:
         found = {metric for metric in METRICS if metric == pattern or metric.startswith(f"{pattern}.")}
@@ -117,7 +121,10 @@ class CounterKey(NamedTuple):
 
 
 class AffectedResources(NamedTuple):
-    """The resources whose summary counts may be out of date, as `(workspace id, resource id)` pairs."""
+    """The targets, assets and runs whose changes may have made precomputed target summaries out of date.
+
+    Each is given as a `(workspace id, resource id)` pair.
+    """
 
     targets: set[tuple[UUID, UUID]]
     assets: set[tuple[UUID, UUID]]
@@ -127,7 +134,7 @@ class AffectedResources(NamedTuple):
 def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
     """Return how much these events add to each daily counter.
 
-    Raises `event.malformed` for an event about a finding without a valid severity.
+    Raises `event.malformed` if an event about a finding has no valid severity.
     """
     by_time = Counter(
         (event.envelope.workspace_id, event.time, _counter_name(event.envelope))

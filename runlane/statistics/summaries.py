@@ -1,9 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Precomputed summaries of each target (inventory counts and latest run), and their totals per workspace.
 
-Events only mark a summary as stale; a background task recounts it from the inventory. The result therefore
-does not depend on the order or repetition of events. Recording a run as the latest of each of its targets
-also happens in the background, in chunks, because a run can have 100,000 targets.
+An event does not change the counts directly. It marks the summary as out of date, and a background task then
+recounts the inventory. Duplicate or reordered events are therefore harmless.
+
+Each summary's "latest run" is also updated in the background, in chunks, because one run can have 100,000
+targets.
 """
 
 from collections.abc import Collection
@@ -86,10 +88,10 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 
 
 async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
-    """Schedule updates of the precomputed per-target summaries for changed resources. Idempotent.
+    """Schedule background updates of target summaries after targets, assets or runs changed. Idempotent.
 
-    The summary of each affected target, and of the target of each affected asset, is marked as needing a
-    recount. Each affected run is queued for `apply_queued_runs`, which records it as its targets' latest run.
+    For a changed target or asset, the target's inventory will be recounted. For a changed run, the "latest
+    run" fields of the run's targets will be updated.
     """
     if affected.targets or affected.assets:
         await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))
@@ -98,9 +100,9 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
 
 
 async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
-    """Queue runs to be recorded as the latest run in the summaries of their targets. Idempotent.
+    """Schedule a background update of the "latest run" fields for all targets of these runs. Idempotent.
 
-    The runs are given as `(workspace id, run id)` pairs.
+    The runs are given as `(workspace id, run id)` pairs. `apply_queued_runs` performs the update.
     """
     await conn.execute(_QUEUE_RUNS, *_unzip(runs))
 
@@ -155,11 +157,12 @@ WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 
 
 async def apply_queued_runs(conn: Connection) -> int:
-    """Record the runs queued by `queue_runs` as the latest run of each target that they scanned.
+    """Update the "latest run" fields of target summaries, and return the number of targets processed.
 
-    One call updates the summaries of a limited number of targets, and returns that number. The runs that have
-    waited longest go first. Safe to retry after a rollback. Index: `pending_summary_runs_due`.
+    `queue_runs` schedules these updates. Each call processes only one chunk of them, oldest first. Safe to
+    retry after a rollback.
     """
+    # Uses the index pending_summary_runs_due.
     targets, finished, unfinished = [], [], []
     for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
         targets += [(workspace_id, run_id, target_id) for target_id in target_ids]
@@ -224,11 +227,12 @@ WHERE s.workspace_id = c.workspace_id AND s.target_id = c.target_id
 
 
 async def refresh_stale(conn: Connection, limit: int) -> int:
-    """Recount the assets and findings of up to `limit` targets whose summary is marked as out of date.
+    """Recount the assets and findings of up to `limit` targets whose summaries are out of date.
 
-    Takes the oldest first, and returns how many were updated. Calls must not overlap, or an old count could
-    overwrite a newer one. Index: `target_summaries_stale`.
+    Returns the number of updated summaries. The summaries that have been out of date longest go first. Do not
+    call this concurrently, or an old count could overwrite a newer one.
     """
+    # Uses the index target_summaries_stale.
     stale = await conn.fetch(_STALE, limit)
     return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True)) if stale else 0
 
@@ -297,7 +301,8 @@ async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UU
 
 
 async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
-    """Add up the summaries of a workspace's targets. Index: `job_histories_open_by_workspace`."""
+    """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets."""
+    # Uses the index job_histories_open_by_workspace.
     return await query.fetch_one(conn, _WORKSPACE_SUMMARY, WorkspaceSummaryRow, workspace_id)
 
 

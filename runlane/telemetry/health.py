@@ -1,7 +1,7 @@
 """The checks behind this process's readiness probe.
 
-A component registers a check for as long as it runs. A background loop instead reports each successful
-iteration. If these reports stop, because the loop is failing, blocked or dead, the process is not ready.
+A component can register a function that the probe calls. A background loop can instead report each successful
+iteration. If the loop's reports stop, the probe reports that the process is not ready.
 """
 
 import asyncio
@@ -37,9 +37,10 @@ def register_check(name: str, check: Check) -> Iterator[None]:
 
 
 def expect_progress(name: str, timeout_s: float = LOOP_TIMEOUT_S) -> AbstractContextManager[None]:
-    """Make readiness probes fail if the loop `name` makes no progress, until the `with` block ends.
+    """Make the readiness probe monitor the background loop `name` until the `with` block ends.
 
-    They report `<name>.stalled` whenever `report_progress(name)` has not been called for `timeout_s` seconds.
+    The loop must call `report_progress(name)` at least every `timeout_s` seconds. Otherwise the probe fails
+    with the problem `<name>.stalled`.
     """
 
     async def check() -> list[str]:
@@ -55,9 +56,9 @@ def report_progress(name: str) -> None:
 
 
 async def find_problems() -> list[str]:
-    """Run all readiness checks and return their problem codes, sorted.
+    """Run all readiness checks and return the codes of the problems found, sorted.
 
-    If no check is registered, the process is not running its work, and the result is `["not_running"]`.
+    Returns `["not_running"]` if no check is registered, because no component is running then.
     """
     if not _checks:
         return ["not_running"]

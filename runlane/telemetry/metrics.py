@@ -1,4 +1,4 @@
-"""Rendering of Prometheus metrics, including those that are read from a server on each scrape."""
+"""Collection of Prometheus metrics at scrape time, and their rendering as text."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -33,7 +33,7 @@ class _Snapshot:
 
 
 def render_metrics(metrics: Sequence[Metric]) -> bytes:
-    """Render these metrics and those of the current process in the Prometheus text format."""
+    """Render `metrics`, plus all metrics in this process's registry, in the Prometheus text format."""
     return generate_latest(_Snapshot([*metrics, *REGISTRY.collect()]))
 
 

@@ -1,7 +1,7 @@
-"""The OpenTelemetry SDK behind `runlane.core.tracing`. Imported only if tracing is enabled.
+"""The implementation of `runlane.core.tracing` with the OpenTelemetry SDK.
 
-The provider is not installed globally, because FastAPI and the MCP SDK would then record paths, query strings
-and error messages, which can contain credentials.
+This module is imported only if tracing is enabled. It does not set the global tracer provider. If it did,
+FastAPI and the MCP SDK would trace paths, query strings and error messages, which can contain credentials.
 """
 
 from collections.abc import Iterator, Sequence

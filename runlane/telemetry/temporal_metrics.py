@@ -73,8 +73,7 @@ _POLL_COUNTS: Final = {"temporal_long_request": 1, "temporal_long_request_failur
 async def export_temporal_metrics() -> AsyncIterator[None]:
     """Record the metrics of all Temporal clients that are created during the `async with` block.
 
-    The process's readiness probe also depends on these metrics. It uses them to check that each task queue is
-    being polled successfully, unless its worker is too busy to poll.
+    The readiness probe also uses these metrics, to detect task queues that are no longer being polled.
     """
     buffer = MetricBuffer(BUFFER_SIZE, MetricBufferDurationFormat.SECONDS)
     Runtime.set_default(Runtime(telemetry=TelemetryConfig(metrics=buffer)), error_if_already_set=False)

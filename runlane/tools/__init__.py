@@ -1,4 +1,4 @@
-"""The catalog of built-in scan tools and the record parser for each category. Nothing here does I/O."""
+"""The catalog of built-in scan tools, and the parsing of their output records. Nothing here does I/O."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -38,7 +38,7 @@ Record: TypeAlias = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | Find
 
 
 class Toolset(StrEnum):
-    """A group of tools that a worker installs together. It is part of the task queue name."""
+    """A group of scan tools that are installed together on a worker. Each group has its own task queues."""
 
     PROBE = "probe"  # the built-in probes
     SUBFINDER = "subfinder"
@@ -60,7 +60,10 @@ class ProcessMode(StrEnum):
 
 
 class FanOut(StrEnum):
-    """What a tool scans. A step creates one job for each target, asset, service or web service."""
+    """The kind of object that a tool scans: targets, assets, services or web services.
+
+    A step of a run creates one job for each object of that kind.
+    """
 
     TARGETS = "targets"
     ASSETS = "assets"
@@ -70,7 +73,7 @@ class FanOut(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """A scan tool's input, output category and execution limits."""
+    """The definition of a scan tool: what it scans, what kind of records it produces, and its limits."""
 
     name: str
     category: Category

@@ -1,7 +1,8 @@
 """The rules for which IP addresses scans and outgoing requests may contact.
 
-The special-purpose ranges are listed here because the standard library's `is_global` varies between patch
-releases and accepts addresses that reach internal networks (NAT64, 6to4, site-local and multicast).
+This module has its own list of non-public ranges instead of using `ipaddress`'s `is_global`. That property
+varies between Python patch releases, and accepts some addresses that can reach internal networks (NAT64,
+6to4, site-local and multicast).
 
 Source: IANA IPv4 and IPv6 Special-Purpose Address Registries; RFC 6890, RFC 6052, RFC 3056.
 """
@@ -88,10 +89,11 @@ def unwrap(address: Address) -> Address:
 def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:
     """Return whether a scan may contact an IP address.
 
-    Public addresses and those in the CIDRs `allow` are permitted. If `is_bound` is set, the worker serves an
-    internal network and may contact only `allow`. Cloud metadata, multicast, unspecified and invalid
-    addresses are always denied. An IPv6 address that embeds an IPv4 address is allowed only if the embedded
-    one is.
+    Addresses in the CIDRs `allow` are permitted. Public addresses are permitted too, unless `is_bound` is
+    set, which means that the scan is restricted to an internal network.
+
+    Cloud metadata, multicast, unspecified and invalid addresses are always denied. If an IPv6 address embeds
+    an IPv4 address, the IPv4 address is checked.
 
     Raises:
         ValueError: `allow` contains an invalid CIDR.

@@ -1,7 +1,7 @@
-"""Parsing and matching of scan exclusions.
+"""Parsing and matching of scan exclusions: domains, hosts, networks and ports that must not be scanned.
 
-Probes use this module for every name they resolve and address they contact. Before dispatch,
-`runlane.registry.policies.exclusions` applies the same rules in SQL; a test checks that the two agree.
+The built-in scanners use this module to check every name and address before contacting it. The server applies
+the same rules in SQL, in `runlane.registry.policies.exclusions`. A test checks that the two agree.
 """
 
 from collections.abc import Sequence
@@ -85,7 +85,7 @@ class DenyList:
         return any(address in network or unwrap(address) in network for network in self.networks)
 
     def covers(self, target: str) -> bool:
-        """Return whether a normalized name, an address or a whole network is excluded."""
+        """Return whether `target` (a normalized host name, an IP address or a CIDR) is entirely excluded."""
         address = parse_address(target)
         if address is not None:
             return self.has_address(address)
@@ -114,9 +114,9 @@ def parse_denied(texts: tuple[str, ...]) -> DenyList:
 
 
 def read_denied(value: object) -> Sequence[str]:
-    """Validate the `deny` option and return its exclusions as strings. None gives an empty sequence.
+    """Validate a tool's `deny` option, which lists what must not be scanned, and return the list.
 
-    Raises `ValueError` if the value is not a list of valid exclusions.
+    None gives an empty sequence. Raises `ValueError` if the value is not a list of valid exclusions.
     """
     if value is None:
         return ()

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Creation and deletion of scan exclusions. `runlane.registry.policies.exclusions` enforces them.
+"""Creation and deletion of scan exclusions: domains, hosts, networks and ports that must not be scanned.
 
-A new exclusion immediately skips the pending jobs that it covers and cancels those in progress. Deleting it
-does not restore them.
+A new exclusion immediately skips or cancels the unfinished jobs that it forbids. Deleting the exclusion does
+not restore those jobs. Enforcement for later jobs is in `runlane.registry.policies.exclusions`.
 """
 
 from collections import Counter
@@ -39,7 +39,10 @@ QUOTA: Final = Quota("exclusion", exclusions, MAX_EXCLUSIONS)
 
 @dataclass(frozen=True, slots=True)
 class NewExclusion:
-    """A request to exclude a domain, host, network or port. Platform-wide if `workspace_id` is None."""
+    """A request to exclude a domain, host, network or port from scanning.
+
+    If `workspace_id` is None, the exclusion applies to all workspaces.
+    """
 
     workspace_id: UUID | None
     kind: ExclusionKind
@@ -53,7 +56,8 @@ class NewExclusion:
 class ExclusionRow:
     """A stored scan exclusion: a domain, host, network or port that must not be scanned.
 
-    `jobs` counts the jobs that it skipped or cancelled, and is set only when it has just been created.
+    `jobs` is the number of jobs that were skipped or cancelled because of the exclusion. Only
+    `create_exclusion` sets this field.
     """
 
     id: UUID
@@ -109,7 +113,10 @@ async def create_exclusion(conn: Connection, request: NewExclusion, audit: Audit
 async def delete_exclusion(
     conn: Connection, workspace_id: UUID | None, exclusion_id: UUID, audit: AuditContext
 ) -> ExclusionRow:
-    """Delete an exclusion, or raise `exclusion.not_found`. A workspace cannot delete a platform exclusion."""
+    """Delete a scan exclusion, or raise `exclusion.not_found`.
+
+    A workspace cannot delete an exclusion that applies to all workspaces.
+    """
     statement = delete(exclusions).filter_by(workspace_id=workspace_id, id=exclusion_id)
     row = await query.fetch_optional(conn, statement.returning(*_COLUMNS), ExclusionRow)
     exclusion = require_found(row, "exclusion", exclusion_id, "See `runlane exclusion list`.")
@@ -118,7 +125,7 @@ async def delete_exclusion(
 
 
 async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> list[ExclusionRow]:
-    """Return the platform's exclusions, followed by the workspace's."""
+    """Return the scan exclusions that apply to all workspaces, followed by this workspace's own."""
     order = exclusions.c["workspace_id", "network_id", "target_id", "kind", "value"]
     visible = or_(exclusions.c.workspace_id == workspace_id, exclusions.c.workspace_id.is_(None))
     statement = select(*_COLUMNS).where(visible).order_by(*(column.nulls_first() for column in order))
@@ -126,7 +133,7 @@ async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> list[E
 
 
 async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditContext) -> dict[UUID, int]:
-    """Skip or cancel the jobs that a new scan exclusion forbids, and return their number by workspace."""
+    """Skip or cancel the jobs that a new scan exclusion forbids, and return a job count per workspace."""
     rows = await conn.fetch(_COVERED_JOBS, exclusion_id)
     if not rows:
         return {}

@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Explanations of why jobs have not started yet.
 
-This module loads the data, and `lifecycle.pending_reason` has the rules. Jobs in the same situation are
-grouped, so a run with 100,000 pending jobs yields a few rows.
+This module loads the data; the rules are in `lifecycle.pending_reason`. Jobs that wait for the same reason
+are grouped, so a run with 100,000 pending jobs yields only a few rows.
 
-The queries must read platform-wide pauses and shared workers, so they use the `runlane_system` database role,
-which bypasses row-level security. Each statement must therefore filter by workspace itself, and may reveal
-only counts about other workspaces.
+The queries bypass row-level security (database role `runlane_system`), because they read data that all
+workspaces share, such as workers. Each query must therefore filter by workspace itself, and may reveal only
+counts about other workspaces.
 """
 
 from collections.abc import Mapping, Sequence
@@ -83,9 +83,11 @@ class BacklogEntry:
 async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
     """Return a workspace's oldest pending job for each combination of tool group (toolset) and priority.
 
-    The cost depends on the number of unfinished steps and batches, not on the number of pending jobs.
-    Indexes: `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
+    The query stays fast however many jobs are pending: its cost depends only on the number of unfinished
+    steps and job batches.
     """
+    # Uses the indexes job_histories_open_by_workspace, jobs_dispatchable, dispatches_open and
+    # jobs_dispatched.
     rows = await conn.fetch(_BACKLOG, workspace_id)
     return [BacklogEntry(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
 
@@ -164,7 +166,7 @@ WHERE o.task_queue = d.task_queue AND o.closed_at IS NULL
 
 @dataclass(frozen=True, slots=True)
 class JobDiagnosis:
-    """A job's status in words, with an explanation if it is pending."""
+    """A readable description of a job's status. For a pending job, `explanation` says why it is waiting."""
 
     job_id: UUID
     run_id: UUID
@@ -177,7 +179,10 @@ class JobDiagnosis:
 
 @dataclass(frozen=True, slots=True)
 class PendingGroup:
-    """Jobs of a step that are pending for the same reason. `jobs` is 0 before the step starts."""
+    """A count of the jobs in one step of a run that are waiting for the same reason.
+
+    `jobs` is 0 if the step has not started yet.
+    """
 
     jobs: int
     explanation: PendingExplanation
@@ -226,7 +231,11 @@ async def explain_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> Job
 async def explain_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str | None = None
 ) -> RunDiagnosis:
-    """Explain the pending jobs of a run or one step. May raise `run.not_found`. Index: `jobs_live`."""
+    """Explain why a run's pending jobs have not started, or raise `run.not_found`.
+
+    Pass `step_id` to limit the explanation to one step.
+    """
+    # Uses the index jobs_live.
     lookup = select(job_histories.c.status).filter_by(workspace_id=workspace_id, id=run_id)
     status = require_found(await query.fetch_value(conn, lookup), "run", run_id, RUN_HINT)
     steps: dict[str, list[Record]] = {}
@@ -243,7 +252,7 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """The job limits, shared worker usage and no-scan periods that apply to one group of tools (toolset)."""
+    """The rules that can delay the jobs of one group of tools, such as job limits and no-scan periods."""
 
     uses: JobLimitUsage
     shared: LimitUsage | None
@@ -253,12 +262,12 @@ class _ToolsetPolicies:
     """Fully allocated rate limits, by the id of their target, network or workspace."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
-        """Return the rate limits that block a group of pending jobs because they have no capacity left."""
+        """Return the fully used rate limits that keep the pending jobs in `row` from starting."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:
-        """Describe the blackout window that postponed jobs until `due_at`, if there is one."""
+        """Return a description of the no-scan period (blackout window) that ends at `due_at`, or None."""
         return next((window.text for window in self.windows if window.until == due_at), None)
 
 
@@ -334,11 +343,11 @@ def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
 
 
 def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
-    """Summarize which workers could run a pending job, to explain why it is waiting.
+    """Count the workers that can and cannot run a pending job, to explain why the job is waiting.
 
-    Returns `(availability, only_shared)`. `availability` has the capacity of the usable workers, and the
-    number of workers that are unusable for each reason, such as being offline. `only_shared` is true if the
-    only usable workers are those that all workspaces share.
+    Returns `(availability, only_shared)`. `availability` holds the total capacity of the usable workers, and
+    counts the unusable workers by reason, such as being offline. `only_shared` is true if there are usable
+    workers but none of them is the workspace's own.
     """
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0

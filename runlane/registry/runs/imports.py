@@ -1,9 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Imports of scanner output files.
+"""Imports of scanner output files, such as nmap XML.
 
-An import is stored as a run whose jobs already have their results, all in one transaction. The run's workflow
-then merges those results into the inventory, like the results of a scan. A file does not say what was
-scanned, so an import never marks a port as closed, a finding as resolved or an asset as gone.
+One transaction stores the file as a run whose jobs already have their results. The run's workflow then adds
+those results to the inventory, as it would after a real scan.
+
+An import never marks a port as closed, a finding as resolved or an asset as gone. A file lists only what was
+found, so a missing item may simply not have been scanned.
 """
 
 import secrets
@@ -81,7 +83,8 @@ class StartedImport:
 class ImportSummary:
     """The status of a scan file import, and the counts of the records processed so far.
 
-    Each record that was `read` counts as `merged` (written to the inventory), `duplicate` or `rejected`.
+    `read` counts all processed records. Each of them is also counted in one of `merged` (written to the
+    inventory), `duplicate` and `rejected`.
     """
 
     run_id: UUID
@@ -147,7 +150,7 @@ SELECT * FROM job ORDER BY ordinal
 async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
     """Store a scan file's records as a new run, whose workflow then adds them to the inventory.
 
-    The targets and assets that the records need are created.
+    If `request.create_targets` is set, targets are created for hosts that belong to no existing target.
 
     Raises:
         NotFound: `network.not_found`.
@@ -234,8 +237,8 @@ def _plan_jobs(
 ) -> list[_Job]:
     """Group an imported file's records into jobs: one per host and category, such as ports or findings.
 
-    Subdomain records are grouped by target instead of by host. The result starts with an extra job that has
-    no records and only reports how many of the file's records were rejected, and why.
+    Subdomain records are grouped by target instead of by host. The first job in the returned list is special:
+    it has no records, and only reports how many records were rejected and why.
     """
     rejected = request.file.rejected
     reason = (
@@ -291,9 +294,9 @@ async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_
 
 
 async def _ensure_worker(conn: Connection, workspace_id: UUID) -> UUID:
-    """Return the id of the placeholder worker that imported jobs are attributed to, creating it if needed.
+    """Return the id of a placeholder worker, creating the worker if needed.
 
-    No process can connect as this worker.
+    Jobs that are imported from a file are recorded as run by this worker. No process can connect as it.
     """
     worker_id = uuid5(workspace_id, names.IMPORT_KIND)
     statement = insert(workers).values(

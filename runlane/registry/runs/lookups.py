@@ -1,6 +1,7 @@
-"""Tenant-scoped lookups and status checks shared by cancellation, priority changes and reruns.
+"""Helpers that read or lock a workspace's runs, steps and jobs, and check whether they have ended.
 
-Rows are always locked in this order: the run, the step, then jobs by id.
+Cancellation, priority changes and reruns use them. Always lock the run first, then the step, then the jobs in
+id order.
 """
 
 from dataclasses import dataclass
@@ -30,7 +31,7 @@ STEP_NEEDS: Final = func.array(
 
 @dataclass(frozen=True, slots=True)
 class LockedRun:
-    """A run whose row is locked until the transaction ends."""
+    """A scan run whose database row is locked until the transaction ends."""
 
     id: UUID
     workspace_id: UUID
@@ -50,7 +51,10 @@ class LockedRun:
 
 @dataclass(frozen=True, slots=True)
 class LockedStep:
-    """A step whose row is locked. `priority` is None if the step inherits the run's priority."""
+    """A step of a run whose database row is locked until the transaction ends.
+
+    `priority` is None if the step inherits the run's priority.
+    """
 
     step_id: str
     tool_id: str
@@ -66,7 +70,7 @@ class LockedStep:
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """A job, read without a lock."""
+    """A job's state at the time it was read. The row is not locked, so the state may have changed since."""
 
     id: UUID
     workspace_id: UUID
@@ -92,8 +96,9 @@ class JobSnapshot:
 async def lock_run(conn: Connection, workspace_id: UUID, run_id: UUID) -> LockedRun:
     """Lock and return a run, or raise `run.not_found`.
 
-    The lock mode is FOR NO KEY UPDATE. FOR UPDATE would deadlock with a transaction that holds job locks
-    while recording their results and then inserts a row with a foreign key to the run.
+    The lock is FOR NO KEY UPDATE, because FOR UPDATE would also block inserts that reference the run. The
+    transaction that records job results makes such inserts while it holds job locks, so the two could
+    deadlock.
     """
     statement = (
         select(*query.columns(job_histories, LockedRun))
@@ -119,5 +124,5 @@ async def read_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobSna
 
 
 def is_step(run_id: UUID, step_id: str) -> query.Condition:
-    """Build the condition that selects one row of `run_steps`."""
+    """Build the SQL condition that matches the row of `run_steps` with this run id and step id."""
     return and_(run_steps.c.run_id == run_id, run_steps.c.step_id == step_id)

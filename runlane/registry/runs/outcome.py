@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The summary of what a run did not scan, and why.
 
-A run's status does not show this: a run can complete without having reached any host.
+The run's status alone does not reveal such gaps: a run can be `completed` without having reached any host.
 """
 
 from dataclasses import dataclass
@@ -50,7 +50,10 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class GapSubject:
-    """A host or service that was not fully scanned. `detail` is the tool's message or the cancel reason."""
+    """A host or service that a run did not fully scan.
+
+    `detail` is the scan tool's message, or the reason why the job was cancelled.
+    """
 
     job_id: UUID | None
     """None if the host was found too late to get a job."""
@@ -60,9 +63,9 @@ class GapSubject:
 
 @dataclass(frozen=True, slots=True)
 class CoverageGap:
-    """A part of a run that was not scanned: the jobs of one step that gave no result for the same reason.
+    """A group of jobs in one step of a run that did not complete their scans, all for the same reason.
 
-    `jobs` is 0 if the step never started.
+    `jobs` is the number of such jobs. It is 0 if the step never started.
     """
 
     step_id: str
@@ -153,9 +156,9 @@ async def get_run_outcome(
 ) -> RunOutcome:
     """Report what a run did not scan: its failed, cancelled, skipped and inconclusive jobs.
 
-    The jobs are grouped by step and reason. Each group has a count of all its jobs and lists the first
-    `max_subjects` hosts or services. Jobs replaced by a rerun are ignored. Hosts that the run discovered too
-    late for its port scan have no job, but are reported as skipped too.
+    Jobs are grouped by step and reason. Each group has a job count and lists up to `max_subjects` hosts or
+    services. A job is ignored if a rerun has replaced it. If the run discovered a host too late to scan its
+    ports, the host is reported as skipped.
 
     Raises:
         NotFound: `run.not_found`.

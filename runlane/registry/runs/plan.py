@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Dry runs, which report the jobs that a request would create and the workers that would run them.
 
-The run is started by the normal code path and then rolled back, so validation and exclusions are identical.
+A dry run starts a real run and then rolls it back, so the same validation and scan exclusions apply.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,7 +30,7 @@ MAX_CHUNKS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class RoutePlan:
-    """A dry run's count of the jobs of one step that would go to the same task queue."""
+    """The number of jobs that one step would send to one task queue, as predicted by a dry run."""
 
     task_queue: str
     network: str | None
@@ -113,7 +113,10 @@ ORDER BY 1, 3
 
 @dataclass(frozen=True, slots=True)
 class RunDraft:
-    """The steps and job counts of a run that was started and rolled back, as input for `build_plan`."""
+    """The raw data of a dry run: the steps and job counts that the run would have.
+
+    `build_plan` turns this data into the result that users see.
+    """
 
     name: str
     allow_shared: bool

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Idempotent priority changes for runs, steps and jobs.
+"""Priority changes for runs, steps and jobs. All of them are idempotent.
 
-A job that is dispatched but unclaimed leaves its batch, which is queued at the old priority, and is
-dispatched again. A job in progress continues, and the new priority applies if it is retried.
+Jobs are queued for workers in batches, and a queued batch keeps its old priority. A job that no worker has
+claimed yet is therefore removed from its batch and queued again. A running job continues, and gets the new
+priority only if it is retried.
 """
 
 from dataclasses import dataclass, replace
@@ -25,7 +26,8 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 class PriorityChange:
     """The result of changing the priority of a run, step or job.
 
-    `jobs` counts the jobs whose priority changed. `moved` counts those of them that had not started yet.
+    `jobs` is the number of jobs whose priority changed. `moved` is how many of those jobs had not started
+    yet.
     """
 
     run_id: UUID

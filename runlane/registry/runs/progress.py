@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job counts and completion estimates for clients that poll a run every second.
 
-Counts of jobs that ended more than `RECENT_S` ago are cached, on the assumption that no transaction stays
-open that long. A poll therefore reads only the pending, running and recently finished jobs.
+A poll reads only the pending, running and recently finished jobs. The counts of jobs that ended more than
+`RECENT_S` seconds ago come from a cache. The cache assumes that no transaction stays open that long;
+otherwise it could miss a job that was committed late.
 """
 
 from collections import Counter, OrderedDict
@@ -62,8 +63,9 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    If too few jobs finished recently, the average rate since the step started is used instead. But if the
-    caller passes `blocked_by`, the reason why the step is stalled, the time is then reported as unknown.
+    If too few jobs have finished recently, the estimate depends on `blocked_by`, the reason why the step is
+    stalled. With a reason, the time is reported as unknown. Without one, the average rate since the step
+    started is used.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)
@@ -124,7 +126,11 @@ GROUP BY step_id, status
 
 @dataclass(frozen=True, slots=True)
 class JobCounts:
-    """A run's job counts by step and status, and its recently finished jobs by step."""
+    """The job counts of a run.
+
+    `jobs` maps `(step id, status)` to a count. `recent` maps a step id to its number of recently finished
+    jobs.
+    """
 
     jobs: Mapping[_StepAndStatus, int]
     recent: Mapping[str, int]
@@ -162,7 +168,8 @@ class JobCountCache:
         self._entries: OrderedDict[tuple[UUID, UUID], _CacheEntry] = OrderedDict()
 
     async def count_jobs(self, conn: Connection, workspace_id: UUID, run_id: UUID) -> JobCounts:
-        """Count the jobs of an existing run. Indexes: `jobs_live`, `jobs_ended`."""
+        """Count the jobs of an existing run, by step and status."""
+        # Uses the indexes jobs_live and jobs_ended.
         run = (workspace_id, run_id)
         entry = self._entries.get(run) or _CacheEntry()
         # Read both before the query, during which a concurrent poll may advance the entry.

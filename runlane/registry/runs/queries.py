@@ -104,7 +104,8 @@ _JOB_COLUMNS: Final = query.columns(
 async def list_jobs(
     conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
 ) -> Page[JobSummary]:
-    """Return one page of jobs. Index: the primary key, or `(run_id, step_id, …)` for one run."""
+    """Return one page of a workspace's jobs that match `filters`."""
+    # Uses the primary key, or the index on (run_id, step_id, ...) when filtering by run.
     ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
     conditions = [jobs.c[name] == value for name, value in ids.items() if value is not None]
     if filters.status:
@@ -166,7 +167,10 @@ WHERE workspace_id = $1 AND worker_id = $2 AND completed_at IS NULL AND dispatch
 
 
 async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> WorkerDetails:
-    """Return a scan worker, even if deleted, with its in-progress job count, or raise `worker.not_found`."""
+    """Return a scan worker and its number of running jobs, or raise `worker.not_found`.
+
+    Deleted workers are returned too.
+    """
     statement = _WORKERS.filter_by(workspace_id=workspace_id, id=worker_id)
     row = await query.fetch_optional(conn, statement, WorkerSummary)
     worker = require_found(row, "worker", worker_id, "See `runlane worker list`.")
@@ -254,7 +258,8 @@ _RUNS: Final = select(*query.columns(job_histories, RunSummary))
 async def list_runs(
     conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
 ) -> Page[RunSummary]:
-    """Return one page of runs, except old ones whose jobs have been deleted. Index: `job_histories_list`."""
+    """Return one page of a workspace's runs. Old runs are omitted once their jobs have been deleted."""
+    # Uses the index job_histories_list.
     return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
 
 

@@ -1,10 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Reruns of jobs and runs, and retries of a failed merge (adding a job's result to the inventory).
 
-A finished job is never reopened; a rerun creates a copy of it. The copy belongs to the same run if the job's
-step is still running, and otherwise to a new run. When a whole run is rerun, its first steps scan the same
-things as before, and later steps use the current inventory. To retry a merge, the copy is created with the
-stored result already attached, so nothing is scanned.
+Rerunning a job creates a copy of it; the finished job is never reopened. The copy joins the same run if the
+job's step is still running, and otherwise gets a new run.
+
+Rerunning a whole run repeats its first steps on the same hosts and services as before. Later steps use the
+current inventory.
+
+Retrying a merge also creates a copy of the job. That copy reuses the stored result and scans nothing.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -55,7 +58,10 @@ REMERGE_KEY: Final = "remerge"
 
 @dataclass(frozen=True, slots=True)
 class RerunResult:
-    """The run and job that a rerun created. `started` is set only if the rerun needed a new run."""
+    """The ids of the run and job that a rerun produced.
+
+    `started` is the request that started a new run. It is None if the job was added to an existing run.
+    """
 
     run_id: UUID
     job_id: UUID | None = None
@@ -100,7 +106,7 @@ RETURNING id, retry_of
 
 
 async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], options: CopyOptions) -> dict[UUID, UUID]:
-    """Create new copies of jobs of one step in order to run them again, and return the new ids by old id.
+    """Copy jobs of one step so that they can run again. Return a mapping from original id to copy id.
 
     A job is omitted if it was deleted or has already been copied for this rerun.
     """
@@ -119,14 +125,12 @@ async def rerun_job(
 ) -> RerunResult:
     """Run a finished job again, as a new copy whose retry count starts at zero.
 
-    If the job's step is still running, the copy is added to that step. If the step already has an unfinished
-    copy, that one is returned instead.
+    If the job's step is still running, the copy is added to that step, unless an unfinished copy already
+    exists. If the step has ended, a new run is created for the copy. Set `follow` to make that new run also
+    repeat the steps that depend on the job's step.
 
-    If the step has ended, a new run is created for the copy. With `follow`, that run also repeats the steps
-    that depend on the job's step.
-
-    Set `merge_only` if the copy will only add a stored result to the inventory instead of scanning; the
-    checks that only a scan needs are then skipped.
+    Set `merge_only` if the copy will scan nothing and only add a stored result to the inventory. This skips
+    the checks that apply only to scans.
 
     Raises:
         NotFound: `job.not_found`.
@@ -183,7 +187,7 @@ async def rerun_job(
 async def rerun_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext, *, from_step: str | None = None
 ) -> RerunResult:
-    """Start a new run that repeats a whole run, or one step and its dependents.
+    """Start a new run that repeats an earlier run, or only one step and the steps that depend on it.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -266,7 +270,9 @@ WHERE r.id = $1 AND NOT EXISTS (
 
 
 async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> RerunResult:
-    """Retry adding a job's stored result to the inventory (merging it), as a new job that scans nothing.
+    """Retry a failed merge, that is, a failed attempt to add a job's result to the inventory.
+
+    The retry is a new job that reuses the stored result and scans nothing.
 
     Raises:
         NotFound: `job.not_found`.

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Transactions that a run's workflow uses to take ownership of the run, reload it, and end steps and runs."""
+"""Database operations with which a run's workflow takes ownership, reloads state and ends steps and runs."""
 
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -59,7 +59,7 @@ class RunState:
 
 @dataclass(frozen=True, slots=True)
 class RunOwner:
-    """The Temporal workflow execution that controls a run. A later execution replaces an earlier one."""
+    """The Temporal workflow execution that controls a run. A newer execution can take the run over."""
 
     workflow_run_id: str
     started_at: datetime
@@ -137,11 +137,13 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 
 
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
-    """Make a workflow execution the owner of a run, start the run if it is new, and return its state.
+    """Make a workflow execution the owner of a run, start the run if it is new, and return the run's state.
 
-    From then on only `owner` can send the run's jobs to workers. If an earlier execution owned the run, the
-    jobs that it sent but no worker claimed are requeued, and its batches that still have jobs in progress are
-    listed in the result's `orphans`. Safe to repeat until `owner` first sends jobs.
+    From then on, only `owner` can send the run's jobs to workers. Repeating this call is safe until `owner`
+    has sent any jobs.
+
+    A previous owner may have left work behind. Jobs that no worker has claimed are queued again. Batches with
+    running jobs are listed in the result's `orphans`.
 
     Raises:
         NotFound: `run.not_found`.
@@ -187,10 +189,10 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Return a run's current state to a workflow that was signaled to reload it, and mark the signal handled.
+    """Return a run's current state, and mark the workflow's reload signal as handled.
 
-    The result's `orphans` lists the job batches that the workflow should stop waiting for, so that it can
-    start others: those whose worker is gone, and those without unfinished jobs.
+    The workflow should stop waiting for the job batches in the result's `orphans`. Each of these batches has
+    either lost its worker or has no unfinished jobs left.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)
@@ -227,7 +229,7 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
 
 
 async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> None:
-    """Mark steps that can never start, and any jobs that they have, as skipped. Idempotent."""
+    """Mark the given steps and their jobs as skipped, because the steps can never start. Idempotent."""
     now, reason = query.clock_timestamp(), "upstream_failed"
     await query.execute(
         conn,

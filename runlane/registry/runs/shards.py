@@ -1,4 +1,7 @@
-"""Bookkeeping for shards: child workflows that dispatch a large step to keep the run's history small."""
+"""Database records of shards, the child workflows that send a large step's jobs to workers.
+
+Using child workflows keeps the Temporal history of the run's main workflow small.
+"""
 
 from typing import Final
 from uuid import UUID

@@ -1,6 +1,7 @@
-"""Starting and resuming runs.
+"""Starting and resuming scan runs.
 
-One transaction stores the run, its steps, the first jobs and the command that starts its workflow.
+Starting a run is one transaction. It stores the run, its steps and its first jobs, and queues a request to
+start the run's Temporal workflow.
 """
 
 from collections.abc import Mapping, Sequence
@@ -74,7 +75,7 @@ class RunRequest:
 
 @dataclass(frozen=True, slots=True)
 class StartRun:
-    """A run request with its definition and target selection resolved."""
+    """A request to start a run, after its scan definition and target groups have been looked up."""
 
     workspace_id: UUID
     definition: Definition
@@ -210,10 +211,12 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
 async def open_root_steps(
     conn: Connection, run_id: UUID, definition: Definition, scopes: Mapping[str, datetime | None]
 ) -> int:
-    """Start a run's steps that have no dependencies, and return the number of jobs that this call created.
+    """Start the steps of a run that depend on no other step, and return the number of jobs created.
 
-    The run's workflow creates any remaining jobs later. `scopes` may map a step id to a time; that step then
-    scans only the hosts and services that were known at that time.
+    For a large run, only the first jobs are created here; the run's workflow creates the rest.
+
+    `scopes` maps step ids to optional cutoff times. A step with a cutoff scans only the hosts and services
+    that were already known at that time.
     """
     jobs = 0
     for step in definition.steps:

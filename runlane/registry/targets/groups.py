@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Target groups: named sets of targets for runs, schedules and blackout windows.
+"""Target groups: named sets of scan targets, for use in runs, schedules and no-scan periods.
 
-A group contains its explicit members and, if it has tags, every target that currently has all of those tags.
-Functions raise `group.not_found` for an unknown group id, except those that return a page of results.
+A target is in a group if it was added explicitly, or if the group has tags and the target has all of them.
+
+An unknown group id raises `group.not_found`, except in functions that return a page of results.
 """
 
 from asyncio import to_thread
@@ -39,7 +40,11 @@ MEMBER_ORDERS: Final[Orders] = {"value": (targets.c.value, targets.c.id), "creat
 
 @dataclass(frozen=True, slots=True)
 class MemberSelection:
-    """The targets to add to or remove from a group, selected by id, by value or by having any of the tags."""
+    """The targets to add to or remove from a group.
+
+    A target is selected if its id is in `targets`, its domain or address is in `values`, or it has one of
+    `tags`.
+    """
 
     targets: Sequence[UUID] = ()
     values: Sequence[str] = ()
@@ -48,7 +53,10 @@ class MemberSelection:
 
 @dataclass(frozen=True, slots=True)
 class GroupUpdate:
-    """Changes to a group. `version` must match the stored one; None leaves a field unchanged."""
+    """Changes to a target group. A field that is None is left unchanged.
+
+    The update is rejected unless `version` is the group's current version.
+    """
 
     version: int
     name: str | None = None
@@ -124,7 +132,7 @@ SELECT (SELECT count(*)::int FROM target_group_members WHERE workspace_id = $1 A
 async def create_group(
     conn: Connection, workspace_id: UUID, name: str, tags: Sequence[str], created_by: str | None = None
 ) -> GroupWithCounts:
-    """Create a group without explicit members.
+    """Create a target group. Use `add_members` afterwards to add individual targets.
 
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID; `targets.tags` if the tags are invalid.
@@ -143,7 +151,7 @@ async def create_group(
 async def update_group(
     conn: Connection, workspace_id: UUID, group_id: UUID, changes: GroupUpdate
 ) -> GroupWithCounts:
-    """Rename a group or replace its tags. References to it stay valid.
+    """Rename a target group or replace its tags. Schedules and rules that use the group keep working.
 
     Raises:
         Stale: The group has changed since `changes.version`.

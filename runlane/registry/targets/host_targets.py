@@ -1,4 +1,4 @@
-"""Assignment of imported hosts to targets."""
+"""Matching of the hosts in an imported scan file to the targets that contain them."""
 
 from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_network
@@ -20,7 +20,8 @@ async def find_host_targets(
 ) -> dict[str, UUID]:
     """Map each normalized host to the id of the most specific target that contains it.
 
-    Hosts that no target contains are left out.
+    For example, `a.shop.example.com` maps to the target `shop.example.com` rather than `example.com`. A host
+    is left out if no target contains it.
     """
     candidates = {host: list(_containing_values(host)) for host in hosts}
     statement = select_targets(workspace_id).where(
@@ -32,20 +33,19 @@ async def find_host_targets(
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
-    """Return the outermost parent domain or address range of each of `hosts`.
+    """Reduce `hosts` to a set of domains and address ranges that covers them all.
 
-    Only values in `hosts` or `domains` count as parents, and a host without one is returned itself. For
-    example, the hosts `a.example.com` and `example.com` give only `example.com`.
+    Each host is replaced by its broadest parent that appears in `hosts` or `domains`, if there is one. For
+    example, `a.example.com` and `example.com` reduce to just `example.com`.
     """
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}
 
 
 def _containing_values(host: str) -> Iterator[str]:
-    """Yield the values of all targets that could contain a host, most specific first.
+    """Yield a host and every domain or CIDR range that contains it, most specific first.
 
-    These are the host itself, followed by the CIDR ranges around an address or the parent domains of a name.
-    Top-level domains are left out.
+    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains are left out.
     """
     yield host
     if (address := parse_address(host)) is not None:

@@ -35,7 +35,10 @@ ORDERS: Final[Orders] = {"created_at": (networks.c.id,), "name": (networks.c.nam
 
 @dataclass(frozen=True, slots=True)
 class NetworkUpdate:
-    """Changes to a network. `version` must match the stored one; None leaves a field unchanged."""
+    """Changes to an internal network. A field that is None is left unchanged.
+
+    The update is rejected unless `version` is the network's current version.
+    """
 
     version: int
     name: str | None = None
@@ -55,7 +58,11 @@ class NetworkRow:
 
 @dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """The CIDRs that an internal network allows for targets, or that the workspace allows outside one."""
+    """The address ranges (CIDRs) that targets are allowed to use.
+
+    For an internal network, these are the network's ranges. If `network_id` is None, they are the ranges that
+    the workspace may scan in addition to public addresses.
+    """
 
     network_id: UUID | None
     cidrs: Sequence[str]
@@ -121,7 +128,7 @@ async def create_network(
 async def update_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, changes: NetworkUpdate, audit: AuditContext
 ) -> NetworkRow:
-    """Rename a network or replace its CIDRs. New CIDRs apply to jobs claimed from now on.
+    """Rename an internal network or replace its CIDRs. New CIDRs do not affect jobs that are already running.
 
     Raises:
         Stale: The network has changed since `changes.version`.
@@ -196,9 +203,9 @@ async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network
 
 
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
-    """Return the CIDRs that targets in an internal network may use, and lock it against deletion.
+    """Return the address ranges of an internal network, and lock the network against deletion.
 
-    If `network` is None, return the CIDRs that the workspace allows for targets outside any network.
+    If `network` is None, return the ranges that the workspace may scan in addition to public addresses.
     """
     if network is None:
         allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))

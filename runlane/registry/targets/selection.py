@@ -1,7 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Target selections for runs and schedules: the union of targets, groups and tags.
+"""Selection of the targets that a run or schedule scans, by id, by group or by tag.
 
-A selection is resolved in SQL when a run starts, so even 100,000 targets are never loaded into a process.
+When a run starts, its targets are looked up entirely in SQL, so even 100,000 targets are never loaded into
+memory.
 """
 
 from collections.abc import Sequence
@@ -28,11 +29,11 @@ class TargetSelection:
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """A SQL subquery that selects the `target_id` of each chosen target, with its parameter values.
+    """A SQL subquery that yields a `target_id` for each selected target, for embedding in another statement.
 
-    In `query`, `$1` is the workspace id and `values` are `$3` onwards. `$2` is left free for the enclosing
-    statement, for example for the id of the run that the targets are added to. If `cte` is set, the enclosing
-    statement must begin with `WITH dequeued AS (<cte>)`, because `query` reads from it.
+    The enclosing statement must bind `$1` to the workspace id, and `$3` onwards to `values`. It may use `$2`
+    for a value of its own, such as a run id. If `cte` is set, the statement must begin with
+    `WITH dequeued AS (<cte>)`.
     """
 
     query: str
@@ -41,7 +42,10 @@ class TargetSource:
 
 
 def in_group_sql(target: str, group: str) -> str:
-    """Return a SQL condition for group membership. `target` is a table alias; `group` is an id expression."""
+    """Return a SQL condition that is true if a target is in a group.
+
+    `target` is the alias of the `targets` table, and `group` is a SQL expression for the group's id.
+    """
     return f"""EXISTS (
   SELECT FROM target_groups g
   WHERE g.workspace_id = {target}.workspace_id AND g.id = {group}
@@ -124,7 +128,10 @@ async def find_missing_targets(
 
 
 async def find_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
-    """Resolve group names or ids to sorted ids, or raise `group.not_found` with the missing ones."""
+    """Look up target groups by name or id, and return their ids, sorted.
+
+    Raises `group.not_found`, which lists the groups that do not exist.
+    """
     if not groups:
         return []
     rows = await conn.fetch(_RESOLVE_GROUPS, workspace_id, list(groups))

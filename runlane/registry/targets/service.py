@@ -68,7 +68,10 @@ class TargetFilter:
 
 @dataclass(frozen=True, slots=True)
 class TagUpdate:
-    """Tags to add to and remove from the targets selected by `targets`, `groups` (names or ids) or `tags`."""
+    """A request to add the tags `add` to some targets and remove the tags `remove` from them.
+
+    The targets are selected by id (`targets`), by group name or id (`groups`), or by their current `tags`.
+    """
 
     targets: Sequence[UUID] = ()
     groups: Sequence[str] = ()
@@ -79,7 +82,7 @@ class TagUpdate:
 
 @dataclass(frozen=True, slots=True)
 class ImportRequest:
-    """A target file, and the name or id of the internal network that its targets are in."""
+    """A request to import a file of scan targets, optionally into the internal `network` (a name or id)."""
 
     text: str
     format: FileFormat
@@ -90,7 +93,8 @@ class ImportRequest:
 class ImportResult:
     """The outcome of importing a file of targets.
 
-    `known` counts the file's targets that already existed, and `tagged` the targets that gained tags.
+    `added` counts the new targets, `known` the targets that already existed, and `tagged` the targets that
+    gained tags.
     """
 
     added: int
@@ -112,7 +116,9 @@ def select_targets(workspace_id: UUID) -> Statement:
 async def create_target(
     conn: Connection, workspace_id: UUID, value: str, network: str | None = None, actor: Actor | None = None
 ) -> TargetRow:
-    """Normalize and create a target. The same address in another network is a different target.
+    """Create a scan target from a domain, IP address or CIDR range, after normalizing the value.
+
+    The same address may be a target in several internal networks.
 
     Raises:
         Invalid: `target.*`, the value is malformed or may not be scanned in that network.
@@ -158,7 +164,7 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
 
 
 async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
-    """Count a target's assets, including those that have disappeared."""
+    """Count the assets (hosts) ever found for a target, including those that later disappeared."""
     return await query.count(
         conn, assets, assets.c.workspace_id == workspace_id, assets.c.target_id == target_id
     )
@@ -228,10 +234,10 @@ async def import_targets(
 async def create_imported_targets(
     conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str], actor: Actor | None
 ) -> int:
-    """Create targets tagged `imported` for the normalized hosts of a scan file, and return how many are new.
+    """Create a target for each normalized host from an imported scan file, and return how many are new.
 
-    Unlike other new targets, these start no automatic scans. Their addresses are not checked against the
-    workspace's allowed networks here; workers check that before they scan.
+    The targets get the tag `imported` and trigger no automatic scans. This function does not check whether
+    their addresses may be scanned; workers check that before each scan.
     """
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
@@ -310,10 +316,10 @@ FOR UPDATE NOWAIT
 async def move_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, network: str | None, audit: AuditContext
 ) -> TargetRow:
-    """Move a target into the internal network with this name or id, or out of any if None. Idempotent.
+    """Move a target into the internal network with this name or id. Idempotent.
 
-    The target's pending jobs are requeued for the workers of the new network. The hosts, services and
-    findings already recorded for it are kept.
+    If the network is None, the target is removed from its current network. The target's pending jobs are
+    requeued for the workers of the new network. Its recorded hosts, services and findings are kept.
 
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
@@ -397,8 +403,8 @@ async def delete_target(
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:
     """Run a query with a NOWAIT lock and return its rows, or raise `target.busy` if a row is locked.
 
-    Waiting could deadlock with a transaction that is adding scan results to the inventory, because it locks
-    jobs before targets.
+    Waiting for the lock could deadlock with the transaction that adds scan results to the inventory. That
+    transaction locks jobs first and targets second.
     """
     try:
         return await conn.fetch(statement, *args)

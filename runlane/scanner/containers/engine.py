@@ -1,7 +1,7 @@
-"""Async wrapper that runs the blocking Docker SDK in a dedicated thread pool.
+"""An async wrapper for the Docker SDK, which runs the SDK's blocking calls in a dedicated thread pool.
 
-The SDK's implicit behavior is disabled: containers do not inherit the host's proxy settings, and images are
-pulled only on request.
+Unlike with the plain SDK, containers do not inherit the host's proxy settings, and missing images are not
+pulled automatically.
 """
 
 import asyncio
@@ -231,7 +231,7 @@ def _translate_errors() -> Iterator[None]:
 
 
 class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
-    """A Docker SDK client that ignores environment variables, which could override the engine's CA."""
+    """A Docker SDK client that ignores environment variables, so they cannot replace its CA certificate."""
 
     @property
     def trust_env(self) -> bool:

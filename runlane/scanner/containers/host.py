@@ -43,11 +43,13 @@ def load_owner_id(state_dir: Path) -> str:
 
 
 async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
-    """Prepare the container engine for running scan tools, when a worker starts.
+    """Prepare the container engine when a worker starts.
 
-    This checks that the configured container network is isolated from the host, and removes the containers
-    that this worker left behind before it restarted. Call it before starting any container, and while holding
-    the lock on the worker's state folder, so that those containers cannot belong to a live worker.
+    This checks that the container network is isolated from the host, and removes containers left over from
+    this worker's previous process.
+
+    Call it before starting any container. Hold the lock on the worker's state folder, which proves that the
+    previous process has exited.
 
     Raises:
         Invalid: The connector network uses the host driver.
@@ -66,7 +68,10 @@ async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings,
 
 
 def short_digest(digest: str) -> str:
-    """Abbreviate an image digest for use in messages. Redaction would mistake a full digest for a secret."""
+    """Shorten an image digest for use in a message.
+
+    A full digest looks like a secret and would be redacted from the message.
+    """
     return digest[:19]
 
 
@@ -113,7 +118,7 @@ class ContainerHost:
         return self.settings.network if manifest.network is ConnectorNetwork.TARGETS else NO_NETWORK
 
     async def resolve_image(self, manifest: Manifest) -> str:
-        """Return the ID of the local image that has the digest in a containerized scan tool's manifest.
+        """Find the local container image whose digest matches `manifest`, and return the image's ID.
 
         Raises:
             Refused: The image is missing or unsafe to run.
@@ -165,7 +170,10 @@ class ContainerHost:
                 return
 
     def remove_later(self, name: str) -> None:
-        """Schedule the removal of a container whose creation timed out but may still succeed."""
+        """Remove a container after a delay.
+
+        Use this when a request to create the container timed out, because the engine may still create it.
+        """
         task = self.spawn(self._remove_after_delay(name))
         self._late_removals.add(task)
         task.add_done_callback(self._late_removals.discard)

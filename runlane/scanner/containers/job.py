@@ -1,8 +1,10 @@
 """Execution of one job attempt in its own container.
 
-A background task owns each container, so the container is removed even if the caller is cancelled. Until then
-it counts against the worker's limit of concurrent containers. A job never waits for an image to be pulled: if
-the image is missing, the worker rejects the job, which does not use up a retry.
+A background task removes each container, even if the caller is cancelled. Until it is removed, a container
+counts against the worker's limit of concurrent containers.
+
+A job never waits for an image to be pulled. If the image is missing, the worker rejects the job; this does
+not count as one of the job's retries.
 """
 
 import asyncio
@@ -51,7 +53,10 @@ class ContainerRunner:
         return nullcontext(_WORK_DIR)
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
-        """Prepare to run a job in a container, with this runner's timeout. `timeout_s` is ignored."""
+        """Prepare to run a job in a container, without starting it.
+
+        The `timeout_s` argument is ignored in favor of `self.timeout_s`.
+        """
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
@@ -106,7 +111,7 @@ class ContainerExecution:
     async def _run_lifecycle(
         self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[ExecutionResult]
     ) -> None:
-        """Create and run the container, set its result on the future `ended`, and then remove it."""
+        """Create, run and remove the container. The future `ended` gets the result before the removal."""
         try:
             image_id = await self._host.resolve_image(self._manifest)
             await self._host.require_network(self._manifest)

@@ -1,7 +1,8 @@
 """A helper process that removes a worker's containers if the worker is killed.
 
-The watchdog waits for EOF on stdin, which the kernel closes however the worker exits. A worker that has
-removed its own containers writes one byte before closing it, which tells the watchdog to do nothing.
+The watchdog's stdin is a pipe from the worker, so EOF means that the worker has exited. On a clean shutdown,
+the worker removes its own containers and writes one byte to the pipe. The watchdog then exits without doing
+anything.
 """
 
 import asyncio

@@ -47,7 +47,7 @@ class ToolJob:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """The command line and input of a scan program to start."""
+    """The host, port or URL that a job scans, validated so that it is safe to pass to an external program."""
 
     argv: tuple[str, ...]
     stdin: bytes = b""
@@ -134,9 +134,10 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class PerJob:
-    """A way of running a tool in which each job runs one or more programs (stages) in sequence.
+    """Describes a tool that starts separate processes for each job.
 
-    Each stage receives the output records of the one before. The records of the last are the job's result.
+    A job runs the programs in `stages` one after another, for example subfinder and then dnsx. Each program
+    receives the previous one's output records. The last program's records are the job's result.
     """
 
     stages: tuple[Stage, ...]
@@ -152,7 +153,7 @@ class KeyedRecord:
 
 @dataclass(frozen=True, slots=True)
 class PerBatch:
-    """A way of running a tool in which one process handles all jobs of a batch."""
+    """Describes a tool that scans all jobs of a batch in a single process."""
 
     command: Callable[[Sequence[ToolJob], ToolOptions, ToolContext], Command]
     job_key: Callable[[ToolJob], str]

@@ -96,7 +96,7 @@ def read_response(fields: Fields) -> RawRecord | None:
 
 
 def conclude(job: ToolJob, _options: ToolOptions, _records: Sequence[RawRecord]) -> ToolOutcome:
-    """Return a job's outcome after httpx has exited. A port that does not speak HTTP is not a failure."""
+    """Return a job's outcome after httpx has exited. The job succeeds even if nothing serves HTTP."""
     return ToolOutcome(complete=True, reachable=True, coverage={"host": job.host, "port": require_port(job)})
 
 

@@ -87,7 +87,10 @@ def parse_line(line: bytes) -> KeyedRecord:
 
 
 def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
-    """Return a job's outcome, marked incomplete because katana does not say whether it saw every page."""
+    """Return a job's outcome after katana has exited.
+
+    The result is always marked as incomplete, because katana does not report whether it visited every page.
+    """
     is_reachable = any(record.get("status") is not None for record in records)
     return ToolOutcome(complete=False, reachable=is_reachable, coverage={"scope": job_origin(job)})
 

@@ -1,8 +1,9 @@
-"""Adapter for naabu, which scans ports. It receives only addresses, so it never resolves names.
+"""Adapter for naabu, a port scanner. It is given only IP addresses, so it never resolves names.
 
-naabu prints no progress and may hold its results until it exits, so only the timeout limits its run time.
+naabu may print nothing until it exits, so a lack of output is not treated as a hang. Only the overall timeout
+applies.
 
-Sample: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
+Sample output: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
 """
 
 from collections.abc import Sequence

@@ -75,7 +75,7 @@ class NmapXmlReader:
         self._has_timed_out = False
 
     def feed(self, line: bytes) -> Sequence[RawRecord]:
-        """Parse one line of nmap's XML, and return a record for each open port whose element it completes.
+        """Parse one line of nmap's XML, and return a record for each open `<port>` that ends on that line.
 
         Raises:
             MalformedRecord: A port is invalid, or the XML is malformed and the rest will be ignored.

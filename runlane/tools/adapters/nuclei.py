@@ -1,7 +1,7 @@
 """Adapter for nuclei, which runs vulnerability templates against a web service.
 
-Each job has its own process, because nuclei reports errors and response statistics only per process. Those
-reports are needed to decide whether a finding that no longer appears was fixed or just not checked.
+If a known vulnerability is not found again, nuclei's error reports and statistics show whether it was really
+checked. nuclei reports these only per process, so each job gets its own process.
 
 Source: nuclei 3.10, `pkg/output/output.go` and `pkg/output/stats`.
 """
@@ -146,8 +146,8 @@ class _NucleiReader:
     def conclude(self, result: ProcessResult) -> ToolOutcome:
         """Return the job's outcome after nuclei has exited.
 
-        Templates and URLs whose requests failed are listed in the outcome as inconclusive. This prevents
-        vulnerabilities that earlier scans found with them from being marked as fixed.
+        If requests failed, the outcome lists their templates and URLs as inconclusive. Known vulnerabilities
+        of those templates and URLs are then not marked as fixed, because they were not checked.
         """
         if "no templates provided" in result.stderr:
             return ToolOutcome(

@@ -1,7 +1,7 @@
-"""Validation of a step's options against the allow-list of its tool.
+"""Validation of the options that a user sets for a scan tool in a step's `config`.
 
-A step's `config` is never passed to a program directly. Each adapter reads the options that it declares and
-builds the arguments itself.
+Only options that the tool's adapter declares are accepted. They never reach a program directly: the adapter
+builds the command-line arguments from them.
 """
 
 import json
@@ -55,13 +55,19 @@ def validate_provider_keys(value: object) -> None:
 
 
 def has_literal_key(value: object) -> bool:
-    """Return whether a mapping of providers to API keys holds a literal key, not a secret reference."""
+    """Return whether subfinder's provider settings contain an API key as plain text.
+
+    References to stored secrets do not count.
+    """
     lists = [_as_list(keys) for keys in value.values()] if isinstance(value, Mapping) else []
     return any(isinstance(key, str) for keys in lists for key in keys)
 
 
 def provider_file(value: object) -> bytes:
-    """Return subfinder's provider configuration as JSON, which is valid YAML. Empty if there are no keys."""
+    """Return the content of the file that gives subfinder the API keys of its data providers.
+
+    subfinder expects YAML; this returns JSON, which is valid YAML. Returns `b""` if `value` is not a mapping.
+    """
     if not isinstance(value, Mapping):
         return b""
     keys = {str(provider): _as_list(entry) for provider, entry in value.items()}
@@ -167,7 +173,7 @@ class ToolOptions:
     """Whether the worker is bound to an internal network and may contact only `allow`."""
 
     def rate(self, name: str, default: int) -> int:
-        """Return the option `name`, a rate per second, lowered to the job's rate limit if it has one."""
+        """Return the per-second rate in the option `name`, capped at the job's rate limit if there is one."""
         configured = self.integer(name, default)
         return configured if self.rate_per_s is None else min(configured, self.rate_per_s)
 

@@ -15,9 +15,9 @@ _CONFIG: Final = "config.yaml"
 
 
 def program(name: str) -> Program:
-    """Describe an executable from ProjectDiscovery, such as httpx.
+    """Return the `Program` definition for a ProjectDiscovery executable, such as httpx.
 
-    Its version check rejects unrelated programs with the same name.
+    The definition's version check rejects unrelated programs with the same name, such as Python's httpx.
     """
     return Program(
         name, (name, "-version", "-disable-update-check"), r"(?:Current|Nuclei Engine) [Vv]ersion: v?(\S+)"
@@ -27,11 +27,12 @@ def program(name: str) -> Program:
 def header_files(
     options: ToolOptions, flag: str, context: ToolContext
 ) -> tuple[tuple[str, ...], dict[str, bytes]]:
-    """Return the arguments and files that pass the step's headers to the program's option `flag`.
+    """Return `(arguments, files)` that pass the user's custom HTTP headers to a scan program.
 
-    Headers can contain credentials and arguments are visible to all users, so they go in a private
-    configuration file. The programs expect YAML, of which JSON is a subset.
+    Headers can contain credentials, and other users on the host can see command lines. The headers are
+    therefore written to a private configuration file, under the key `flag`.
     """
+    # The programs expect YAML, of which JSON is a subset.
     headers = options.headers("headers")
     if not headers:
         return (), {}
@@ -57,7 +58,7 @@ def read_object(line: bytes) -> Fields:
 
 
 def nested(fields: Fields, name: str) -> Fields:
-    """Return a nested object, which is empty if the field is missing or has another type."""
+    """Return the JSON object in the field `name`, or an empty object if the field does not hold one."""
     value = fields.values.get(name)
     return Fields(value if isinstance(value, dict) else {})
 

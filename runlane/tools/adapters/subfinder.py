@@ -1,4 +1,7 @@
-"""Adapter that finds subdomains in third-party sources with subfinder and keeps those that dnsx resolves."""
+"""Adapter for subdomain discovery.
+
+subfinder collects candidate names from third-party sources. dnsx then keeps the names that resolve.
+"""
 
 import secrets
 import string
@@ -63,8 +66,8 @@ def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tupl
 def resolve_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
     """Return the dnsx command that resolves a domain's subdomains, and a parser for its output.
 
-    It resolves the names that subfinder found, those already in the inventory, and random ones that reveal
-    DNS wildcards.
+    The command looks up the names from subfinder and the names already in the inventory. It also looks up
+    some random names: if those resolve, the domain has a wildcard DNS record.
     """
     found = dict.fromkeys((job.host, *job.known_names, *(str(r["name"]) for r in context.previous_records)))
     denied = parse_denied(options.deny)
@@ -105,7 +108,11 @@ class _SubfinderReader:
 
 
 class _DnsxReader:
-    """A parser of dnsx output that reports names only at the end, once it can recognize DNS wildcards."""
+    """A parser for the output of dnsx.
+
+    It reports names only after all output has been read, because wildcard DNS records are not known until
+    then.
+    """
 
     def __init__(
         self, job: ToolJob, names: Sequence[str], samples: frozenset[str], rejected: Mapping[str, int]
@@ -196,12 +203,12 @@ def _name(fields: Fields, zone: str) -> str:
 
 
 def _read_records(fields: Fields, name: str) -> _Records:
-    """Return, by record type, the DNS records of `name` and the addresses that its CNAME chain leads to.
+    """Return the DNS records of `name` from one dnsx result, as a mapping from record type to values.
 
-    `fields` is one dnsx result. Its `all` field is used if present, because it says which name each record
-    belongs to. The per-type fields, such as `a`, are only a fallback, because they mix in records of other
-    names.
+    If `name` is an alias (CNAME), the A and AAAA records of the alias's target are included.
     """
+    # Prefer the field `all`, which says which name each record belongs to. The per-type fields, such as `a`,
+    # mix in records of other names.
     lines = (text.split(None, 4) for text in text_list(fields, "all"))
     rows = [(row[0].lower().removesuffix("."), row[3], row[4]) for row in lines if len(row) == 5]
     if not rows:

@@ -177,7 +177,7 @@ class Manifest(StrictModel):
         return output
 
     def tool(self) -> Tool:
-        """Return the tool description that the server uses to dispatch jobs."""
+        """Convert this manifest to a `Tool`, the definition that the server needs to schedule jobs."""
         return Tool(
             name=self.slug,
             category=self.category,
@@ -227,7 +227,10 @@ class Manifest(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class Connector:
-    """A registered container tool and its manifest. Steps refer to it by slug, and jobs by `tool_id`."""
+    """A registered connector: a scan tool that runs in a container, as described by its manifest.
+
+    Scan definitions refer to a connector by the manifest's `slug`. Jobs refer to it by `tool_id`.
+    """
 
     tool_id: str
     manifest: Manifest

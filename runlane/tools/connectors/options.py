@@ -1,7 +1,7 @@
-"""The options that a connector declares, and placeholders such as `{host}` in its arguments.
+"""The options of a connector (a containerized scan tool), and the placeholders in its command line.
 
-A placeholder is a whole argument or follows a literal option name, as in `--target={host}`. Values that start
-with a hyphen are rejected, so a target can never be interpreted as an option.
+A placeholder must be a whole argument, as in `{host}`, or follow an option name, as in `--target={host}`. A
+substituted value must not start with a hyphen, so a target can never be mistaken for an option.
 """
 
 import re
@@ -149,10 +149,10 @@ def option_value(name: str, option: Option, options: ToolOptions) -> object:
 def placeholder_error(
     argument: str, fans_out: FanOut, declared: Mapping[str, Option] | None, *, has_address: bool
 ) -> str | None:
-    """Return an error message if a command-line argument has an invalid placeholder, or else None.
+    """Return an error message if a connector's argument has an invalid placeholder, or else None.
 
-    `declared` holds the connector's options. It is None if their declaration is itself invalid, and
-    references to options are then not checked.
+    `declared` holds the connector's options. Pass None to skip checking that `{option:name}` refers to one of
+    them.
     """
     if "{" not in argument and "}" not in argument:
         return None

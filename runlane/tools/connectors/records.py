@@ -1,8 +1,8 @@
-"""The JSON Lines output format of connectors that set `output: records`.
+"""The JSON Lines output format of connectors (containerized scan tools) that set `output: records`.
 
-The built-in scanners use the same format. `{"record": {…}}` is a record, `{"done": {"outcome": …}}` the
-outcome and `{"tick": 1}` a heartbeat. A container runs one job, so the `job` field is optional and must not
-name another job.
+Each line is a scan record (`{"record": {…}}`), the job's outcome (`{"done": {"outcome": …}}`) or a heartbeat
+(`{"tick": 1}`). The built-in scanners use the same format. A line's `job` field is optional here, because a
+container runs only one job. If present, it must identify that job.
 """
 
 from collections.abc import Mapping, Sequence
@@ -94,7 +94,7 @@ class RecordReader:
 
 
 def _read_coverage(coverage: object) -> Mapping[str, object] | None:
-    """Return the sanitized `coverage` (what the job scanned), or None if it is invalid or too large."""
+    """Sanitize a connector's report of what it scanned. Return None if the report is invalid or too large."""
     if not isinstance(coverage, dict):
         return None
     cleaned = _sanitize(coverage)
