@@ -122,10 +122,11 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def maintain_schedules(settings: Settings) -> None:
-    """Create the Temporal schedules for maintenance, then periodically repair them and the scan schedules.
+    """Keep Temporal's schedules for maintenance tasks and for scans up to date, forever.
 
-    This is a loop in the worker process instead of a scheduled workflow, so that it still runs if Temporal
-    loses its schedules.
+    This creates the maintenance schedules, then periodically restores any schedule that is missing. It also
+    corrects scan schedules that differ from the database. It is a plain loop, because a scheduled workflow
+    would stop if Temporal lost its schedules.
     """
     client = await connect_temporal(settings)
     await _retry_forever("temporal", lambda: ensure_schedules(client))
@@ -218,9 +219,9 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
 
 @contextmanager
 def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
-    """Make the process's readiness depend on this Temporal worker, until the `with` block ends.
+    """Include a Temporal worker in this process's readiness check, until the `with` block ends.
 
-    The worker must keep polling, and its connections to PostgreSQL and Temporal must work.
+    The check passes only while the worker keeps polling and can reach both PostgreSQL and Temporal.
     """
 
     async def check_database() -> list[str]:

@@ -1,5 +1,5 @@
 """Temporal workflows. They hold only ids and cursors; PostgreSQL is authoritative for all job state.
 
-Do not import anything here. The sandbox runs this file before each workflow module, and a module passed
-through from here would escape its determinism checks.
+Keep this file free of imports. Temporal's sandbox runs it before each workflow module, so an import here
+could let a module bypass the sandbox's determinism checks.
 """

@@ -1,7 +1,7 @@
 """The workflow that sends pending messages (deliveries) to one integration, such as a webhook or Slack.
 
-It is started or signaled through the command outbox (`runlane.db.commands`), and ends when nothing is due. A
-message that is due later has its own outbox entry, which starts the workflow again, so it never sleeps.
+The workflow ends as soon as no message is due, instead of sleeping. When another message becomes due, a
+command stored in the database (see `runlane.db.commands`) starts or signals it again.
 """
 
 from dataclasses import dataclass
@@ -41,7 +41,10 @@ class DeliverWorkflow:
 
     @workflow.run
     async def run(self, request: DeliverInput) -> int:
-        """Send due messages, and repeat if signaled meanwhile. Return the number of send attempts made."""
+        """Send the integration's due messages, and return the number of send attempts.
+
+        If a signal arrives while messages are being sent, the workflow checks for due messages again.
+        """
         attempts = iterations = 0
         while self._nudged:
             if iterations == MAX_ITERATIONS:

@@ -1,7 +1,7 @@
-"""The loop in which a workflow selects batches of jobs, starts their activities and records their results.
+"""The loop in which a workflow sends scan jobs to workers in batches and records their results.
 
-Both a run's workflow and its child workflows use it. A workflow starts at most `budget` batches, so its
-history stays small and it never has to continue as new with work in flight. Only one activity records results
+A scan run's workflow and its child workflows all use it. Each batch is one activity. A workflow starts at
+most `budget` batches, so its history stays small without continue-as-new. Only one activity records results
 at a time; batches that end meanwhile are recorded together by the next one.
 """
 
@@ -95,9 +95,10 @@ class Dispatcher:
         return not self._running and not self._ended and not self._finalizing
 
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
-        """Start as many batches of these steps' jobs as this workflow's limits allow, each as an activity.
+        """Select due jobs of the given scan steps, and start an activity for each batch of them.
 
-        Returns the new batches and, for each step, whether more jobs are waiting and when the next is due.
+        The workflow's limits cap the number of batches. Returns the new batches and, for each step, whether
+        more jobs are waiting and when the next one is due.
         """
         self.changed = False
         self._ended_since_dispatch = 0
@@ -188,7 +189,10 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Queue these still-running job batches to have their results so far added to the inventory."""
+        """Schedule the storing of the results that these job batches have produced so far.
+
+        The batches keep running. Ids of batches that have already ended are ignored.
+        """
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
@@ -203,7 +207,7 @@ class Dispatcher:
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Record the results of ended batches, in groups.
+        """Store the results of job batches as they end, passing several batches to each activity.
 
         Runs as a background task until the workflow ends.
         """
@@ -267,9 +271,10 @@ class Dispatcher:
             self.changed = True
 
     async def stop(self) -> None:
-        """Cancel all batches, and wait up to `CANCEL_WAIT` for them to stop and for their end to be recorded.
+        """Cancel the activities of all running job batches, and wait until their end has been recorded.
 
-        Their jobs are already cancelled in the database, so any results that they submitted are discarded.
+        The wait is limited to `CANCEL_WAIT`. The jobs must already be cancelled in the database, so any
+        results that they submitted are discarded.
         """
         for running in self._running.values():
             running.handle.cancel()
@@ -290,9 +295,9 @@ def _cancel_and_detach(running: RunningBatch) -> None:
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
-    """Classify how the activity for a batch of jobs ended, such as normally or with its worker lost.
+    """Return how the activity for a batch of jobs ended: for example normally, cancelled or worker lost.
 
-    The result decides what happens to those jobs for which the worker submitted no outcome.
+    The ending later determines what happens to any job in the batch that has no result.
     """
     if handle.cancelled():
         return BatchEnding.CANCELLED
@@ -308,7 +313,11 @@ def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
 
 
 def _parse_ending(response: object) -> BatchEnding:
-    """Decode a scan worker's untrusted report of how a batch ended. An invalid one counts as a normal end."""
+    """Read how a batch of jobs ended from the result of its activity.
+
+    The result comes from an untrusted scan worker. If it is invalid, the batch counts as having ended
+    normally.
+    """
     if not isinstance(response, RawValue):
         return BatchEnding.ENDED
     try:

@@ -1,8 +1,8 @@
-"""The workflow of a scan run.
+"""The Temporal workflow that carries out a scan run.
 
-It starts each step when its dependencies complete, and sends its jobs to workers. Its only signal, `nudge`,
-makes it reload the run, for example after a cancellation or a lost worker. It works from any database state,
-so starting, restarting and recovering a run all use the same code.
+It starts each step of the scan once the step's dependencies are complete, and sends the step's jobs to
+workers. The `nudge` signal makes it reload the run from the database, for example after a cancellation. The
+workflow can resume from any stored state, so the same code starts, restarts and recovers a run.
 """
 
 import asyncio
@@ -150,9 +150,9 @@ class RunWorkflow:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
     async def _admit(self) -> None:
-        """Create the jobs of each running step that does not have all of them yet.
+        """Create the missing jobs of the scan's running steps.
 
-        One chunk per step is created now, and the rest in the background.
+        For each step, this waits until a first group of jobs exists. A background activity creates the rest.
         """
         for step_id in self._running():
             step = self._steps[step_id]
@@ -169,7 +169,7 @@ class RunWorkflow:
                 self._admit_rest(step_id)
 
     def _admit_rest(self, step_id: str) -> None:
-        """Create the remaining jobs of a large step while the main loop continues to dispatch."""
+        """Start a background activity that creates the remaining jobs of a large scan step."""
         self._admitting.add(step_id)
         handle = workflow.start_activity_method(
             RunActivities.admit_rest,
@@ -248,10 +248,11 @@ class RunWorkflow:
     async def _open_shards(self, work: NextBatchesResult) -> None:
         """Start child workflows (shards) to send the remaining jobs of large steps to workers.
 
-        This happens once this workflow has started its maximum number of batches, which keeps its history
-        small. A step is handed over only after all its jobs have been created; otherwise its child workflows
-        would keep running out of jobs, ending and being restarted.
+        This happens only after this workflow has reached its limit on job batches. The limit keeps the
+        workflow's history small.
         """
+        # A step is handed over only after all its jobs have been created. Otherwise its child workflows would
+        # keep running out of jobs, ending and being restarted.
         if self._dispatcher.budget_left > 0:
             return
         for item in work.steps:

@@ -1,4 +1,7 @@
-"""The workflow that starts when a schedule fires. It stays open while waiting for an earlier run to end."""
+"""The workflow that decides, each time a schedule fires, whether to start a scan run.
+
+If the new run has to wait for an earlier one to end, the workflow stays open until then.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -29,8 +32,8 @@ RECHECK_INTERVAL: Final = timedelta(minutes=10)
 class FiringInput:
     """The input of the workflow that starts each time a schedule fires.
 
-    `due_at` is the scheduled time. It is None if Temporal's schedule started the workflow, which then gets
-    the time from Temporal.
+    `due_at` is the scheduled time. If it is None, the workflow reads the time from Temporal's search
+    attributes.
     """
 
     schedule_id: str
@@ -45,9 +48,9 @@ class ScheduleFiringWorkflow:
 
     @workflow.run
     async def run(self, request: FiringInput) -> DecideFiringResult:
-        """Decide whether the schedule starts a run, waiting for an earlier run if needed.
+        """Start or skip the scheduled scan run, and return that decision.
 
-        Return the outcome.
+        If the run has to wait for an earlier run to end, the workflow waits and then decides again.
         """
         due_at = request.due_at or _scheduled_time()
         firing = DecideFiringInput(request.schedule_id, due_at, workflow.info().workflow_id)

@@ -1,8 +1,8 @@
-"""Idempotent synchronization of schedules to Temporal. Calls raise `RPCError` if Temporal is unavailable.
+"""Copying of scan schedules from the database to Temporal.
 
-Temporal only starts a small workflow at each scheduled time. Whether that starts a run or is skipped because
-an earlier run is still open is decided in `runlane.registry.automation.firings`, so that skipped times also
-appear in the schedule's history.
+At each scheduled time, Temporal only starts a small workflow. `runlane.registry.automation.firings` then
+decides whether to start or skip the scan, so that Runlane can also record skipped scans. Calls are
+idempotent, and raise `RPCError` if Temporal is unavailable.
 """
 
 from collections.abc import Mapping

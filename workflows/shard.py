@@ -1,7 +1,7 @@
-"""A child workflow (shard) that sends part of a large step's jobs to workers, on behalf of its run.
+"""A child workflow (shard) that sends some of a large scan step's jobs to workers, in batches.
 
-A shard ends once its batches have ended and it can start no more. It does not wait for jobs whose retry is
-due later; those are left for a later shard.
+A shard ends when none of its batches is running and it cannot start another. Jobs that are waiting for a
+retry are left for a later shard.
 """
 
 import asyncio
@@ -47,9 +47,9 @@ class StepShard:
 
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
-        """Send a step's jobs to workers in batches, and wait for those batches to end.
+        """Send a scan step's jobs to workers in batches, and wait for those batches to end.
 
-        No more batches are started once this workflow has started its maximum number or no job is due.
+        The workflow stops starting batches when it reaches its batch limit or no job is due.
         """
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         while not await self._iterate():

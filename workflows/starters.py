@@ -37,7 +37,10 @@ class RunToStart:
 
 
 async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLimits) -> None:
-    """Start a run's workflow unless it is running. For a finished run, the workflow returns immediately."""
+    """Start the workflow of a scan run, unless that workflow is already running.
+
+    If the scan run has already finished, the new workflow ends immediately.
+    """
     await client.start_workflow(
         RunWorkflow.run,
         RunInput(str(run.run_id), str(run.workspace_id), limits),
@@ -74,10 +77,10 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Ask Temporal to run the activity in which a queue worker claims `extraction` or `general` items.
+    """Ask Temporal to run a `poll` activity on a queue worker, which makes the worker claim work items.
 
-    `lane` is `extraction` or `general`, and `queue` is the worker's own Temporal task queue. This signals the
-    `WorkLane` workflow for `lane`, starting it if necessary.
+    `queue` is the worker's own Temporal task queue, and `lane` is the class of items: `extraction` or
+    `general`. This signals the lane's `WorkLane` workflow, starting it if necessary.
     """
     await client.start_workflow(
         WorkLane.run,

@@ -1,4 +1,7 @@
-"""The Temporal schedules of the maintenance sweeps. Calls raise `RPCError` if Temporal is unavailable."""
+"""The Temporal schedules of periodic maintenance jobs (sweeps).
+
+Calls raise `RPCError` if Temporal is unavailable.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -130,7 +133,10 @@ async def has_failed(client: Client, state: SweepState) -> bool:
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
-    """Return a maintenance sweep's latest result, or None if it is running, failed or no longer retained."""
+    """Return the result of a maintenance sweep's latest execution.
+
+    Returns None if that execution is still running, did not complete, or has been deleted from Temporal.
+    """
     handle = client.get_workflow_handle_for(SweepWorkflow.run, state.last)
     try:
         if (await handle.describe()).status is not WorkflowExecutionStatus.COMPLETED:
@@ -167,7 +173,10 @@ def build_schedule(sweep: Sweep) -> Schedule:
 
 
 async def _delete_obsolete(client: Client) -> None:
-    """Delete the schedules of renamed or removed sweeps. Other applications may share the namespace."""
+    """Delete the Temporal schedules of maintenance sweeps that have been renamed or removed.
+
+    Schedules of other applications in the same namespace are left alone.
+    """
     current = {names.sweep_schedule_id(name) for name in SWEEPS}
     starts_sweep = ScheduleListActionStartWorkflow(names.SWEEP_WORKFLOW)
     async for entry in await client.list_schedules():

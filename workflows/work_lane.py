@@ -1,8 +1,8 @@
 """The workflow that tells queue workers to claim work items. There is one for each class of items (lane).
 
-Items are claimed from the database by a `poll` activity on the worker's own task queue. A worker requests
-that activity when items are due, it has capacity and it is not already running one. The workflow ends when
-there are no requests, so an idle platform costs nothing.
+A worker signals the workflow when items are due and it has free capacity. The workflow then runs a `poll`
+activity on that worker, which claims the items from the database. The workflow ends when no requests are
+left, so an idle installation costs nothing.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """The input of the workflow that tells queue workers to claim `extraction` or `general` items.
+    """The input of the workflow that tells queue workers to claim work items.
 
-    `queues` holds the Temporal task queues of the workers that have asked for items. The workflow runs a
-    `poll` activity on each, in which the worker claims them. One execution starts at most `max_polls` of
-    these.
+    `lane` is the class of items: `extraction` or `general`. `queues` lists the Temporal task queues of the
+    workers that are waiting for a `poll` activity, in which they claim items. The workflow continues as new
+    after `max_polls` such activities.
     """
 
     lane: str

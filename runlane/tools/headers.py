@@ -1,4 +1,4 @@
-"""Validation of the custom HTTP headers that a step adds to its requests."""
+"""Validation of the custom HTTP headers that a user configures for the requests of a scan step."""
 
 import re
 from collections.abc import Mapping

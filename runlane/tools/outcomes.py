@@ -1,4 +1,4 @@
-"""The reasons that a tool gives for an inconclusive result and for rejected records."""
+"""The reasons that a scan tool reports when it could not finish a scan or had to discard records."""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -25,9 +25,9 @@ class JobReason(StrEnum):
 
 
 def parse_reason(value: object) -> JobReason | None:
-    """Parse the reason that a tool gave for an inconclusive result, or return None if it gave none.
+    """Parse a scan tool's reason for not finishing a scan, such as `unreachable`.
 
-    An unrecognized reason becomes `INCOMPLETE`.
+    An unrecognized reason becomes `INCOMPLETE`, and None stays None.
     """
     if value is None:
         return None
@@ -35,9 +35,9 @@ def parse_reason(value: object) -> JobReason | None:
 
 
 def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
-    """Add `count` rejected records to `counts`, which maps a reason to a number of records.
+    """Add `count` to `counts[reason]`, the number of scan records that were rejected for that reason.
 
-    Once there are `MAX_REJECTION_REASONS` distinct reasons, further ones share a single entry.
+    Once `counts` has `MAX_REJECTION_REASONS` entries, new reasons are counted under "Other reasons."
     """
     reason = clean_text(reason)[:MAX_REASON_LENGTH]
     if reason not in counts and len(counts) >= MAX_REJECTION_REASONS:
@@ -46,7 +46,7 @@ def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
 
 
 def sum_rejections(*sources: object) -> dict[str, int]:
-    """Add up a tool's counts of rejected records, given as `{reason: count}`. Malformed input is ignored."""
+    """Merge several `{reason: number of rejected scan records}` mappings, ignoring malformed entries."""
     counts: dict[str, int] = {}
     for source in sources:
         if not source or not isinstance(source, Mapping):

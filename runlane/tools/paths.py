@@ -1,4 +1,4 @@
-"""URLs that scans never request: links that change state, and a step's `exclude_paths`."""
+"""Rules for URLs that scans must skip: unsafe links such as `/logout`, and paths that a user excluded."""
 
 import re
 from dataclasses import dataclass
@@ -51,7 +51,7 @@ def read_excluded_paths(value: object) -> tuple[str, ...]:
 
 
 def exclusion_pattern(glob: str) -> str:
-    """Translate the glob of an excluded path to an RE2 pattern that matches whole URLs.
+    """Translate a URL path glob, such as `/admin/*`, to a regular expression (RE2) for whole URLs.
 
     Commas are escaped, because the scan programs split their option values at commas.
     """

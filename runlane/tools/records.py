@@ -1,6 +1,6 @@
-"""The record format of each tool category, and parsers that validate untrusted tool output.
+"""The formats of scan records, such as an open port or a finding, and a parser for each format.
 
-Every parser raises `MalformedRecord` for an invalid record.
+Scan tool output is untrusted. Every parser raises `MalformedRecord` for an invalid record.
 """
 
 import base64
@@ -65,7 +65,7 @@ class Category(StrEnum):
 
 
 class MalformedRecord(ValueError):
-    """A record does not match its category's format. Other records of the result are unaffected."""
+    """An error for one invalid record in a scan tool's output. The other records can still be used."""
 
     def __init__(self, reason: str) -> None:
         self.reason = clean_text(reason)[:MAX_REASON_LENGTH]
@@ -223,7 +223,10 @@ class SubdomainRecord:
 
 
 def parse_subdomain_record(raw: object) -> SubdomainRecord:
-    """Parse `{"name": "app.example.com", "records": {"A": ["192.0.2.7"]}}`, ignoring unknown types."""
+    """Parse a scan record such as `{"name": "app.example.com", "records": {"A": ["192.0.2.7"]}}`.
+
+    DNS record types that are not in `RECORD_TYPES` are ignored.
+    """
     fields = Fields.from_raw(raw)
     name, records = fields.domain("name"), fields.child("records") or Fields({})
     present = {
@@ -236,7 +239,10 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A server's unverified TLS certificate, with the protocol version and cipher. Any may be missing."""
+    """A server's unverified TLS certificate, with the connection's TLS version and cipher.
+
+    Details that the scan tool did not report are None or empty.
+    """
 
     version: str | None
     cipher: str | None
@@ -259,7 +265,7 @@ class Certificate:
 
 @dataclass(frozen=True, slots=True)
 class PortRecord:
-    """A scan record of an open port. It is identified by `port` and `protocol` within its asset."""
+    """An open port that a scan found. On one host, `port` and `protocol` together identify the record."""
 
     port: int
     protocol: str
@@ -492,9 +498,10 @@ class FindingRecord:
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
-    """Parse a finding located by `url`, or else by `host` with an optional `port` and `protocol`.
+    """Parse a scan tool's JSON record of a vulnerability.
 
-    Invalid CVE IDs, CWE IDs and scores are left out, instead of invalidating the whole finding.
+    The record gives its location either as `url`, or as `host` with an optional `port` and `protocol`.
+    Invalid CVE IDs, CWE IDs and scores are dropped, and the rest of the record is kept.
     """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)

@@ -50,7 +50,7 @@ class ScanFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScanEntry:
-    """A valid record from an imported scan file, and the normalized host that it is about."""
+    """One valid record from an imported scan file, such as an open port, with its normalized host."""
 
     category: Category
     host: str
@@ -78,9 +78,9 @@ class ScanFile:
 
     @property
     def rejected(self) -> dict[str, int]:
-        """The number of the file's records that could not be used, by error message.
+        """The number of unusable records in the file, grouped by error message.
 
-        Each message starts with the line number of its first occurrence.
+        Each message starts with the line number at which the error first occurred.
         """
         counts: dict[str, int] = {}
         for reason, count in self._rejected.most_common():
@@ -90,9 +90,10 @@ class ScanFile:
 
     @contextmanager
     def reading(self, line: int) -> Iterator[None]:
-        """Count one record of the file while the `with` block parses it.
+        """Wrap the parsing of the record at `line` of a scan file, so that a bad record is only skipped.
 
-        If the block raises `MalformedRecord`, the record is counted as rejected and the error is suppressed.
+        If the `with` block raises `MalformedRecord`, the error is suppressed and counted in `rejected`.
+        Raises `TooLarge` once the file exceeds `MAX_RECORDS` records.
         """
         self._read += 1
         if self._read > MAX_RECORDS:
@@ -244,10 +245,10 @@ def _name_or_none(text: str | None) -> str | None:
 
 
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
-    """Keep one imported HTTP response per web service, and convert the others to discovered-URL records.
+    """Keep one imported HTTP response per web service, and reduce the others to records of their URLs.
 
-    The inventory holds one response per service (scheme, host and port), so the one with the shortest URL is
-    kept.
+    Runlane stores only one response for each scheme, host and port. For example, given responses for `/` and
+    `/login`, the one with the shorter URL is kept, and `/login` becomes a discovered URL.
     """
     shortest: dict[str, str] = {}
     responses = [(str(entry.record["url"]), entry.record, entry) for entry in entries if entry.record]

@@ -1,4 +1,4 @@
-"""Splitting of the NDJSON results that workers submit into lines and chunks, without parsing the JSON."""
+"""Splitting of a scan worker's NDJSON result file into smaller pieces, without parsing the JSON."""
 
 import re
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ _WHITESPACE: Final = b" \t\r"
 
 
 class TooManyBytes(ValueError):
-    """An error for a job whose lines in a stored result exceed the size limit."""
+    """An error raised when one job's part of a result file exceeds the size limit."""
 
 
 def filter_lines(body: bytes, prefix: bytes, max_bytes: int) -> bytes:

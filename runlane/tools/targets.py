@@ -77,18 +77,18 @@ class LineError:
 
 @dataclass(frozen=True, slots=True)
 class TargetFile:
-    """A file's unique targets, each with the tags from all of its lines, and the errors found."""
+    """A parsed file of scan targets. `targets` maps each target to its tags; `errors` lists bad lines."""
 
     targets: dict[Target, frozenset[str]]
     errors: Sequence[LineError]
 
 
 def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: bool = False) -> Target:
-    """Parse and normalize a scan target that a user entered.
+    """Parse and normalize a scan target that a user entered: a domain, an IP address or a CIDR.
 
-    `allowed_networks` are the private CIDRs that may be scanned in addition to public addresses. If
-    `is_bound` is set, the target is in an internal network and only `allowed_networks` are accepted. A
-    domain's addresses are checked later, when a worker resolves it.
+    By default, addresses must be public or within the CIDRs in `allowed_networks`. With `is_bound`, which is
+    for targets in an internal network, they must be within `allowed_networks`. A domain's addresses are
+    checked later, when a worker resolves it.
 
     Raises:
         Invalid: `target.address_refused` if the address may not be scanned, or another `target.*` code if the
@@ -111,7 +111,7 @@ def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: b
 
 
 def parse_cidrs(texts: Sequence[str]) -> list[str]:
-    """Return one network's CIDRs, normalized and sorted. Different networks may use the same addresses.
+    """Validate the address ranges (CIDRs) of an internal network, and return them normalized and sorted.
 
     Raises:
         Invalid: `network.cidr` for a malformed, oversized or forbidden CIDR, `network.overlap` if two
@@ -131,7 +131,9 @@ def parse_cidrs(texts: Sequence[str]) -> list[str]:
 def read_targets(
     text: str, file_format: FileFormat, allowed_networks: Sequence[str] = (), *, is_bound: bool = False
 ) -> TargetFile:
-    """Parse each line with `parse_target`, skipping empty lines and a CSV header.
+    """Parse a CSV or NDJSON file with one scan target per line, skipping empty lines and a CSV header.
+
+    Invalid lines are listed in the result's `errors`. For the address options, see `parse_target`.
 
     Raises:
         Invalid: `targets.too_many` if the file has more than `MAX_LINES` lines.
@@ -154,7 +156,7 @@ def read_targets(
 
 
 def check_tags(tags: Sequence[str]) -> Iterator[str]:
-    """Validate the tags of one target or rule, and yield them unchanged.
+    """Validate a list of tags, such as `env:prod`, and yield them unchanged.
 
     Raises:
         Invalid: `targets.tags` if a tag is malformed or there are too many.

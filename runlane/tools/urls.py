@@ -1,4 +1,4 @@
-"""URL normalization, so that equivalent URLs share one inventory row.
+"""URL normalization, so that different spellings of the same URL are stored only once.
 
 Source: RFC 3986 §6.2.2 (syntax-based normalization) and §5.2.4 (dot segments).
 """

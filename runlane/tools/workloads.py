@@ -1,4 +1,4 @@
-"""Estimates of a job's traffic and of the rate that it needs to finish before its timeout."""
+"""Estimates of how many packets a port scan sends, and how fast it must send them to finish in time."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -17,7 +17,10 @@ _SEND_FRACTION: Final = 0.8
 
 
 def estimate_packets(tool_id: str, config: Mapping[str, object]) -> int | None:
-    """Return the maximum number of packets that a job sends, or None if its options do not determine it."""
+    """Return the maximum number of packets that a port scan job sends: its ports times the tries per port.
+
+    Returns None if the tool is not a port scanner or the port list is invalid.
+    """
     retries = config.get("retries")
     configured = retries if isinstance(retries, int) else None
     match tool_id:
@@ -44,7 +47,7 @@ def required_rate(tool_id: str, config: Mapping[str, object]) -> int:
 
 
 def job_timeout_s(tool_id: str, config: Mapping[str, object]) -> float:
-    """Return a job's timeout, taking nmap's own host timeout into account."""
+    """Return a scan job's timeout in seconds: the tool's timeout, or nmap's per-host timeout if shorter."""
     host_s = config.get("host_s")
     if tool_id != "nmap":
         return TOOLS[tool_id].timeout_s
@@ -52,8 +55,8 @@ def job_timeout_s(tool_id: str, config: Mapping[str, object]) -> float:
 
 
 def runs_sequentially(tool_id: str) -> bool:
-    """Return whether a tool runs a batch's jobs one after another when they have a rate limit.
+    """Return whether a scan tool runs rate-limited jobs one after another instead of in parallel.
 
-    The caller then puts only one job in each batch, because a larger batch would time out.
+    Such jobs must be sent to a worker one at a time, because a batch of several would time out.
     """
     return tool_id in TOOLS and TOOLS[tool_id].process_mode is ProcessMode.PER_BATCH

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Operator actions on work items: cancellation and manual retry, one item or one chunk at a time."""
+"""Cancellation and manual retry of work items by an operator, individually or in bulk."""
 
 from typing import Final
 from uuid import UUID
@@ -66,10 +66,10 @@ async def cancel_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit
 async def cancel_items(
     conn: Connection, workspace_id: UUID, selector: ItemSelector, audit: AuditContext
 ) -> list[UUID]:
-    """Cancel up to `CHUNK_SIZE` unfinished items and return their ids. Repeat until none is returned.
+    """Cancel up to `CHUNK_SIZE` unfinished work items that match `selector`, and return their ids.
 
-    Workers are notified to stop running items, and any result they still report is rejected. Dependents of a
-    cancelled item stay pending.
+    Call this repeatedly until the result is empty. Workers are told to stop any of these items that are
+    running, and their results are rejected. Items that depend on a cancelled item stay pending.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -201,11 +201,12 @@ ORDER BY c.priority DESC, c.place, c.run_after, c.id
 
 
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
-    """Lease due work items to a worker, up to its capacity, and return them in the order they should start.
+    """Lease due work items to a worker, and return them in the order in which they should start.
 
-    Items whose leases have expired are recovered first. Worker capacity that is reserved for one class of
-    items (lane) is filled before the `general` capacity, which accepts any item. Not idempotent: if the
-    result is lost, the items become claimable again when their leases expire.
+    Items whose leases have expired are requeued first. The worker's reserved `extraction` slots are filled
+    before its `general` slots, which accept any item.
+
+    Not idempotent: if the response is lost, the items can be claimed again only after their leases expire.
     """
     claimed: list[ClaimedItem] = []
     for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
@@ -258,9 +259,10 @@ END
 
 
 async def time_until_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
-    """Return the time until this worker can next claim a work item in `lane`, or None if none is expected.
+    """Return the time until this worker can next claim a work item, or None if no item is expected.
 
-    The result is zero or negative if an item is due now, although another worker may claim it first.
+    `lane` is the group of worker slots to fill: `extraction` or `general`. The result is zero or negative if
+    an item is due now, although another worker may claim it first.
     """
     due: timedelta | None = await conn.fetchval(_NEXT_DUE, eligible_lanes(lane), list(kinds), GRACE, worker)
     return due

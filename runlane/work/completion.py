@@ -1,10 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Completion of work items: marking them done, unblocking their dependents and enqueuing new items.
 
-A dependent that is being enqueued while its dependency completes must not be missed. Both transactions
-therefore lock the dependency's row. If the enqueue gets the lock first, the completion finds the new
-dependent, because it reads the dependents again after locking. If the completion gets the lock first, the
-enqueue sees that the dependency is done.
+Suppose that item A completes while item B, which depends on A, is being enqueued. B must not wait forever, so
+both transactions lock A's row. If the enqueue gets the lock first, the completion then finds B and unblocks
+it. If the completion gets the lock first, the enqueue sees that A is done.
 
 Rows are locked in id order to avoid deadlocks.
 """
@@ -130,7 +129,10 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
-    """Decrement each dependent item's count of unfinished dependencies. Wake workers if any can now run."""
+    """Tell the work items that depend on the `done` items that these dependencies have finished.
+
+    An item becomes runnable once it has no unfinished dependency left. Idle workers are then notified.
+    """
     if not done:
         return
     edges = await conn.fetch(
@@ -148,7 +150,10 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
 async def enqueue_follow_ups(
     conn: Connection, reports: Iterable[AttemptSuccess]
 ) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
-    """Enqueue the items that completed handlers requested (follow-ups), in as few calls as possible."""
+    """Enqueue the new work items that successful handlers requested (follow-ups).
+
+    The result maps each handler's own item to the items that were enqueued for it.
+    """
     enqueued: dict[ClaimRef, tuple[EnqueueResult, ...]] = {}
     for chunk in _chunk_reports(reports):
         items: list[NewItem] = []
@@ -182,11 +187,11 @@ def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSu
 
 
 def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
-    """Prepare a work item that a handler requested for a batch that combines several handlers' requests.
+    """Return a copy of a new work item, adjusted for being enqueued as part of a longer list.
 
-    The item may refer to its dependencies by their index in the handler's own list. `offset`, the position of
-    that list in the combined batch, is added to these indexes. `parent`, the item that the handler was
-    processing, is recorded as the new item's origin.
+    `item.after` can name dependencies by list index, so `offset` is added to each index. For example, with 10
+    items put in front, index 2 becomes 12. `parent`, the item whose handler requested this one, is recorded
+    in the copy's `provenance`.
     """
     after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
@@ -221,9 +226,10 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Explain, for each work item, why a worker's report of success or failure changed nothing.
+    """Return why the database rejected each of these reports that a work item succeeded or failed.
 
-    The reason is None for a harmless repeat: the item is already done under the same lease token.
+    For example, the item was cancelled or another worker claimed it. The reason is None if the same attempt
+    has already completed the item.
     """
     if not refs:
         return {}

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Recording of failed work item attempts, and of permanent failures (dead letters).
 
-A transient failure is retried until the item has used all its attempts. A permanent failure, or that of the
-last attempt, fails the item, blocks its dependents and writes a dead letter, which is kept even after a
-manual retry.
+A work item is retried after a transient error, until it has used all its attempts. After the last attempt or
+a permanent error, the item fails and the items that depend on it stay blocked. The failure is stored as a
+dead letter, which is kept even if an operator retries the item.
 """
 
 from collections.abc import Sequence
@@ -129,7 +129,7 @@ _IS_OPEN: Final = exists().where(
 
 @dataclass(frozen=True, slots=True)
 class WorkDeadLetterRow:
-    """One permanent failure of a work item. The record stays open until the item is retried."""
+    """One permanent failure of a work item. `is_open` is true until an operator retries the item."""
 
     item_id: UUID
     epoch: int
@@ -153,7 +153,8 @@ async def list_dead_letters(
     reason: str | None = None,
     is_open: bool | None = None,
 ) -> Page[WorkDeadLetterRow]:
-    """Return a page of the workspace's permanent work item failures. Index: work_dead_letters_list."""
+    """Return a page of the workspace's permanent work item failures."""
+    # Uses the index work_dead_letters_list.
     statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id)
     for column, value in ((_COLUMNS.kind, kind), (_COLUMNS.reason, reason)):
         if value is not None:

@@ -111,11 +111,11 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Return a string that identifies the dependency `dep` of the work item `items[index]`.
+    """Return a name for a work item's dependency that stays the same if the enqueue request is repeated.
 
-    The string stays the same when a request is repeated, so it can be used to recognize duplicate requests. A
-    dependency that is already stored is identified by its id. One in the same batch has no id yet, so its
-    idempotency key is used. If it has no key either, its offset from `index` is used.
+    `dep` is either the id of a stored item, which serves as the name, or an index into `items`. In the second
+    case the name is that item's idempotency key or, without a key, its distance from the dependent item at
+    `index`.
     """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
@@ -263,9 +263,10 @@ async def _write(
 async def _make_rows(
     conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
 ) -> dict[int, _Row]:
-    """Build the rows to insert for the batch's new work items, by index in the batch.
+    """Build the database rows for those work items in a batch that are not stored yet.
 
-    This generates their ids and locks the existing items that they depend on.
+    The result maps each item's index in the batch to its row. This also generates the items' ids and locks
+    the stored items that they depend on.
     """
     new = [index for index in plan.order if index not in existing]
     if not new:
@@ -322,7 +323,7 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
 async def enqueue_with_audit(
     conn: Connection, workspace_id: UUID, items: Sequence[NewItem], audit: AuditContext
 ) -> list[EnqueueResult]:
-    """Enqueue items and write one audit entry that covers those that are new."""
+    """Enqueue work items and, if any of them is new, write a single audit log entry for the call."""
     results = await enqueue(conn, workspace_id, items)
     new = [(result.id, item.kind) for result, item in zip(results, items, strict=True) if result.is_new]
     if new:

@@ -28,9 +28,9 @@ def item_done(row: Record, *, is_late: bool) -> Envelope:
 
 
 def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, object]) -> Envelope:
-    """Build the `work_item.emitted` event for a custom event from a handler.
+    """Build the `work_item.emitted` event, which carries the name and data that a handler passed to `emit`.
 
-    `index` numbers the handler's `emit` calls.
+    `index` is the event's position among those that the handler emitted.
     """
     payload = WorkItemEmitted(item_id=item.id, kind=item.kind, attempt=item.attempt, name=name, data=data)
     leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
@@ -64,7 +64,7 @@ def item_retried_manually(row: Record, audit: AuditContext, cause: str | None) -
 
 
 def item_released(row: Record, outcome: str) -> Envelope:
-    """Build the event for a lease that expired or was released."""
+    """Build the event for a work item that was requeued because its lease expired or was given up."""
     payload = WorkItemReleased(**_identify(row), outcome=outcome)
     return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
 

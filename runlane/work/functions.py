@@ -16,7 +16,10 @@ from runlane_sdk.kinds import Payload, WorkKind
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """The database pool and the work item for a function that a handler calls through `context.call`."""
+    """The context passed to a function that the queue worker runs at a handler's request.
+
+    It holds a database pool and the ids of the handler's workspace and work item.
+    """
 
     pool: Pool
     workspace_id: UUID
@@ -48,7 +51,11 @@ class CommitContext:
 
 
 class WorkerFunctions:
-    """The operations that handlers may invoke by name: functions (`call`) and database writers (`commit`)."""
+    """A registry of the functions that a queue worker runs on behalf of work item handlers.
+
+    A handler runs a function immediately with `context.call`. With `context.commit`, it requests a database
+    write (a writer), which runs when the work item completes.
+    """
 
     def __init__(self) -> None:
         self._functions: dict[str, Callable[[CallContext, str], Awaitable[str]]] = {}
@@ -57,7 +64,10 @@ class WorkerFunctions:
     def add_function(
         self, function: Function[ArgsT, ResultT], run: Callable[[CallContext, ArgsT], Awaitable[ResultT]]
     ) -> None:
-        """Register a function's implementation. It shares the worker's event loop and must not block."""
+        """Register `run` as the implementation of a function that handlers invoke with `context.call`.
+
+        `run` executes on the queue worker's event loop, so it must not block.
+        """
 
         async def call(context: CallContext, args: str) -> str:
             return function.result.encode(await run(context, function.args.decode(args)))

@@ -19,9 +19,10 @@ MAX_PREFETCH: Final = 256
 
 
 def eligible_lanes(lane: str) -> list[str]:
-    """Return the lanes (classes of work item) whose items may use the worker capacity reserved for `lane`.
+    """Return the classes of work item (lanes) that may run in a worker's slots for `lane`.
 
-    Capacity in the `general` lane is open to all items. Any other lane's capacity is only for its own items.
+    `general` slots accept both `general` and `extraction` items. `extraction` slots accept only `extraction`
+    items.
     """
     return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 

@@ -131,14 +131,14 @@ async def expire_leases(conn: Connection, worker: str) -> int:
 
 
 async def record_start(conn: Connection, ref: ClaimRef) -> None:
-    """Record that a worker is about to start a work item that it claimed in advance (prefetched).
+    """Record that a worker is about to start a work item that it claimed in advance.
 
-    An item fails permanently if too many workers crash while holding it. For a prefetched item, only crashes
-    after this call are counted, because an item that never started cannot have caused one.
+    An item is marked as failed if several workers in a row crash while running it. This record shows that the
+    item was really running at the time of a crash, and not just waiting for its turn.
     """
     await conn.execute(_RECORD_START, ref.workspace_id, ref.id, ref.token)
 
 
 def claim_arrays(refs: Sequence[ClaimRef]) -> tuple[list[UUID], list[UUID], list[UUID]]:
-    """Split claims into the parallel arrays `(workspace ids, item ids, lease tokens)` for SQL `unnest`."""
+    """Convert work item leases to three parallel lists for SQL `unnest`: workspace ids, item ids, tokens."""
     return [ref.workspace_id for ref in refs], [ref.id for ref in refs], [ref.token for ref in refs]

@@ -33,9 +33,9 @@ FROM live GROUP BY lane
 
 
 async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
-    """Return the `runlane_work_*` gauges for every lane (class of work items).
+    """Return Prometheus gauges for unfinished work items, such as the number that are due or running.
 
-    Finished items are not read.
+    Each gauge has a `lane` label, which is the class of the items: `general` or `extraction`.
     """
     rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
     gauges = []

@@ -1,4 +1,4 @@
-"""Inputs and results of work queue operations, and size limits for the untrusted values they carry."""
+"""The inputs and results of work queue operations, with size limits for values from handlers."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -55,7 +55,7 @@ class NewItem:
 
 @dataclass(frozen=True, slots=True)
 class EnqueueResult:
-    """An enqueued item. `is_new` is False if its idempotency key already existed."""
+    """The result of enqueuing a work item. `is_new` is False if its idempotency key was already in use."""
 
     id: UUID
     status: WorkStatus
@@ -184,9 +184,10 @@ class RejectionReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReportResult:
-    """The outcome of recording a worker's report that an attempt succeeded or failed.
+    """The result of storing a worker's report that a work item succeeded or failed.
 
-    `enqueued` lists the new work items that its handler requested, in order.
+    `rejection` says why the report was refused, if it was. `enqueued` lists the new work items that the
+    item's handler requested, in order.
     """
 
     id: UUID
@@ -210,7 +211,7 @@ class ItemSelector:
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build a work item to enqueue, with the priority and class (lane) that its `kind` defines."""
+    """Build a work item to enqueue from its kind and payload. The kind supplies its scheduling settings."""
     return NewItem(
         kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
     )
@@ -243,7 +244,10 @@ def clean_error(error: str) -> str:
 
 
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
-    """Keep only the usage counters whose values are finite and small enough to be summed safely."""
+    """Prepare a handler's usage counters, such as `{"tokens": 812}`, for storage.
+
+    Values that are not finite or are too large are dropped. Names and the number of counters are limited.
+    """
     return {
         str(sanitize_json(str(name)))[:_MAX_USAGE_NAME_LENGTH]: amount
         for name, amount in list(usage.items())[:MAX_USAGE_COUNTERS]

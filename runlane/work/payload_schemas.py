@@ -22,9 +22,10 @@ _FORMATS: Final = {
 
 @lru_cache(maxsize=1024)
 def _compile(pattern: str) -> SchemaValidator | None:
-    """Compile a regular expression with pydantic's linear-time engine.
+    """Compile a JSON Schema `pattern` with pydantic's regular expression engine, which runs in linear time.
 
-    Returns None if that engine does not support it. The pattern is then checked only when the handler runs.
+    Returns None if the engine does not support the pattern. The server then skips that check and leaves it to
+    the work item's handler.
     """
     with suppress(pydantic_core.SchemaError):
         return SchemaValidator(core_schema.str_schema(pattern=pattern))

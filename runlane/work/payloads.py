@@ -19,7 +19,7 @@ Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 
 
 class SourceStub(Payload):
-    """The payload that names a file or URL to add to the knowledge base."""
+    """The payload of a work item that adds a file or URL to the knowledge base."""
 
     source_id: Ref
     """The UUID of the record to create, chosen in advance so that retries are idempotent."""
@@ -29,7 +29,7 @@ class SourceStub(Payload):
 
 
 class Source(Payload):
-    """The payload that refers to a file or URL already in the knowledge base."""
+    """The payload of a work item that processes a file or URL that is already in the knowledge base."""
 
     source_id: Ref
     doc_id: Ref | None = None
@@ -37,7 +37,7 @@ class Source(Payload):
 
 
 class ModeUpgrade(Payload):
-    """A work item's payload for processing a knowledge base document further.
+    """The payload of a work item that applies another level of processing to a stored document.
 
     The mode `retrieval` makes the document searchable, and `graph` extracts facts from it.
     """
@@ -49,32 +49,32 @@ class ModeUpgrade(Payload):
 
 
 class Document(Payload):
-    """The payload that refers to a document to split into searchable sections."""
+    """The payload of a work item that splits a document into searchable sections."""
 
     doc_id: Ref
 
 
 class Revision(Payload):
-    """A work item's payload that identifies a version of a knowledge base document, split into sections."""
+    """The payload of a work item that plans the extraction of facts from one version of a document."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """A work item's payload that identifies a document section from which to extract factual statements."""
+    """The payload of a work item that extracts facts from one section of a document."""
 
     plan_id: Ref
     doc_node_id: Ref
 
 
 class ArtifactBundle(Payload):
-    """A work item's payload that identifies data extracted from a document, to be validated and stored."""
+    """The payload of a work item that validates or stores the data extracted from a document."""
 
     bundle_id: Ref
 
 
 class ResolutionPatches(Payload):
-    """A work item's payload that lists an analyst's corrections to the knowledge base, to apply together."""
+    """The payload of a work item that validates or applies an analyst's corrections to the knowledge base."""
 
     patch_ids: Refs
 
@@ -89,9 +89,10 @@ class OutboxEvents(Payload):
 
 
 class ClaimSet(Payload):
-    """A work item's payload that lists conflicting statements about one fact in the knowledge base.
+    """The payload of a work item that decides between conflicting statements about one fact.
 
-    `slot_id` identifies the fact, and `claim_ids` the statements.
+    For example, two documents may give different severities for a vulnerability. `slot_id` identifies the
+    fact, and `claim_ids` the statements.
     """
 
     slot_id: Ref
@@ -99,9 +100,10 @@ class ClaimSet(Payload):
 
 
 class ResolvedSlot(Payload):
-    """A work item's payload for applying a decision between conflicting statements about one fact.
+    """The payload of a work item that stores the decision on which statement about a fact is correct.
 
-    The decision is applied only if the fact's statements are still exactly those in `claim_ids`.
+    `slot_id` identifies the fact, and `claim_ids` the statements that were compared. The decision is not
+    applied if the fact's statements have changed since then.
     """
 
     slot_id: Ref
@@ -123,7 +125,7 @@ class WholeWorkspace(Payload):
 
 
 class ReprocessJob(Payload):
-    """The payload that refers to a job that processes all stored documents again."""
+    """The payload of a work item that processes the knowledge base's stored documents again."""
 
     reprocess_job_id: Ref
 

@@ -54,7 +54,7 @@ class ItemFilter:
 
 @dataclass(frozen=True)
 class WorkItemRow:
-    """A work item as shown to users, which omits the secret lease token of the worker that is running it."""
+    """A work item as shown to users. It omits the lease token, which only the item's worker may know."""
 
     id: UUID
     kind: str
@@ -180,9 +180,9 @@ ORDER BY lane, kind, status
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count work items exactly, grouped by kind, status and lane (`general` or `extraction`).
+    """Count a workspace's work items, grouped by kind, status and lane (`general` or `extraction`).
 
-    The cost grows with history, because one index entry is read for each finished item.
+    The counts are exact, so the query gets slower as finished items accumulate.
     """
     return await query.fetch_all(conn, _COUNTS, WorkCountRow, workspace_id)
 
@@ -190,7 +190,8 @@ async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow
 async def list_items(
     conn: Connection, workspace_id: UUID, filters: ItemFilter, request: PageRequest
 ) -> Page[WorkItemRow]:
-    """Return a page of items. Indexes: work_items_list, work_items_source, work_items_key, primary key."""
+    """Return a page of the workspace's work items that match `filters`."""
+    # Uses the primary key or the index work_items_list, work_items_source or work_items_key.
     item, selector = work_items.c, filters.selector
     equal = {"kind": selector.kind, "lane": selector.lane, "source": selector.source, "key": filters.key}
     conditions = [item[name] == value for name, value in equal.items() if value is not None]
@@ -226,10 +227,8 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
 
 
 async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, Any]:
-    """Read a work item's details, whether it is active or archived.
-
-    Both tables are read in one statement, because the item may be archived or restored at any time.
-    """
+    """Read a work item's payload, result, attempts and other details, even if the item is archived."""
+    # One statement reads both the active and the archive table, because the item may move at any time.
     row = require_found(
         await conn.fetchrow(_DETAILS_AND_ATTEMPTS, workspace_id, item_id, MAX_LIST_LENGTH),
         "work_item",
@@ -247,11 +246,11 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
 async def _follow_edges(
     conn: Connection, workspace_id: UUID, item_id: UUID, from_column: str, to_column: str
 ) -> list[RelatedItemRow]:
-    """Return a work item's direct dependencies or its direct dependents.
+    """Return the work items that `item_id` directly depends on, or those that directly depend on it.
 
-    In the table `work_item_edges`, `from_column` is the column that holds `item_id`, and `to_column` holds
-    the ids of the items to return. Indexes: that table's primary key, and `work_item_edges_dependents`.
+    Pass the columns `"item_id", "dep_id"` for its dependencies, and `"dep_id", "item_id"` for its dependents.
     """
+    # Uses the primary key of work_item_edges or the index work_item_edges_dependents.
     edge, item = work_item_edges.c, work_items.c
     statement = (
         select(item.id, item.kind, item.status, edge.satisfied_at)

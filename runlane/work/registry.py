@@ -32,7 +32,10 @@ _parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
 
 
 async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
-    """Store kinds of work item for all workspaces, replacing earlier definitions except built-in ones."""
+    """Store the definitions of an application's kinds of work item, for use in all workspaces.
+
+    An earlier definition with the same name is replaced. Kinds with a built-in name are skipped.
+    """
     for kind in sorted(kinds, key=lambda kind: kind.name):
         if kind.name not in _BUILT_IN:
             spec = kind if isinstance(kind, KindSpec) else kind.spec
@@ -42,9 +45,9 @@ async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
-    """Return the built-in and application-defined kinds of work item by name.
+    """Return the definitions of the built-in and application-defined kinds of work item, keyed by name.
 
-    If `names` is given, only those application-defined kinds are loaded.
+    `names` limits which application-defined kinds are loaded. The built-in kinds are always included.
     """
     statement = select(work_kinds.c.spec.cast(Text))
     if names is not None:

@@ -88,10 +88,9 @@ def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
 def row_allows_sql(verb: WorkVerb) -> str:
     """Build a SQL condition that a work item's status allows the state transition `verb`, such as cancel.
 
-    The query must alias the item's table as `w`. Use this instead of `allows_sql` when looking up an item by
-    id. The condition is written so that PostgreSQL cannot use a status index for it, which could otherwise
-    make the lookup scan the whole backlog.
+    Use this instead of `allows_sql` when looking up an item by id. The query must alias `work_items` as `w`.
     """
+    # coalesce() keeps PostgreSQL from choosing a status index, which could scan the whole backlog.
     return f"coalesce({allows_sql(verb, 'w')}, false)"
 
 

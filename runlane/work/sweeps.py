@@ -55,9 +55,9 @@ async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingP
 
 
 async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingPolicy) -> list[UUID]:
-    """Raise the priority of overdue work items as `policy` prescribes. Return the ids that changed.
+    """Raise the priority of these work items according to how long they have waited.
 
-    Idempotent, and skips locked rows.
+    Returns the ids of the items that changed. Idempotent, and skips locked rows.
     """
     return await query.fetch_values(conn, _AGE, policy.step_s, policy.ceiling, ids)
 
@@ -99,7 +99,7 @@ async def find_archivable(conn: Connection, after: UUID, limit: int, days: int) 
 
 
 async def archive_items(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Archive those of these work items that are old enough, and return their ids.
+    """Archive the work items in `ids` that ended more than `days` days ago, and return their ids.
 
     Idempotent, and skips locked rows.
     """

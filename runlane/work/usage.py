@@ -33,7 +33,10 @@ WHERE d.workspace_id = i.workspace_id AND d.item_id = i.id
 
 
 async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> None:
-    """Store the usage counters of attempts, even if the worker no longer owns their items. Idempotent."""
+    """Store what each work item attempt has consumed, such as language model tokens. Idempotent.
+
+    The usage is stored even if the worker has lost the item's lease.
+    """
     if used := [report for report in reports if report.usage]:
         totals = [clean_usage(report.usage) for report in used]
         await sum_usage(conn, await conn.fetch(_RECORD, *claim_arrays([each.ref for each in used]), totals))

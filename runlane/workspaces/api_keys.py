@@ -116,7 +116,7 @@ class CreatedKey:
 
 @dataclass(frozen=True, slots=True)
 class ApiKeyRow:
-    """A key's metadata, with the names of its workspace and network."""
+    """An API key's metadata, with the names of its workspace and of its internal network, if any."""
 
     id: UUID
     workspace: str
@@ -164,7 +164,11 @@ class Principal:
 
     @property
     def grantable_scopes(self) -> list[str]:
-        """The scopes that the caller may give to a key or member: those that they have themselves."""
+        """The permissions (scopes) that the caller may give to an API key or a member.
+
+        Callers may grant only permissions that they hold. The exception is `worker:join`, which requires
+        `workers:write` instead.
+        """
         held = [s for s in Scope if self.has(Scope.WORKERS_WRITE if s is Scope.WORKER_JOIN else s)]
         return [*self.scopes & {ALL_SCOPES}, *held]
 
@@ -195,7 +199,10 @@ def hash_secret(secret: str, pepper: bytes) -> bytes:
 
 
 def check_pepper(pepper: str) -> bytes:
-    """Return the secret for hashing keys (pepper) as bytes, or raise `settings.key_pepper` if too short."""
+    """Validate the server's secret for hashing API keys (the pepper), and return it as bytes.
+
+    Raises `Invalid` with the code `settings.key_pepper` if the secret is too short.
+    """
     if len(pepper) < MIN_PEPPER_LENGTH:
         detail = f"RUNLANE_KEY_PEPPER must have at least {MIN_PEPPER_LENGTH} characters."
         raise Invalid(detail, code="settings.key_pepper")
@@ -349,7 +356,7 @@ async def _emit(
     *,
     ordinal: int | str = 0,
 ) -> None:
-    """Emit an event about an API key, unless the key is platform-wide. Every event needs a workspace."""
+    """Emit an event about an API key. Do nothing for a platform-wide key, as events require a workspace."""
     if workspace_id is not None:
         subject = names.api_key_subject(key_id)
         event = envelope(

@@ -32,7 +32,10 @@ ExportFormat: TypeAlias = Literal["csv", "ndjson"]
 
 @dataclass(frozen=True, slots=True)
 class AuditFilter:
-    """Conditions on audit records. `action` is a prefix of the action or event type; `actor` is a name."""
+    """Filters for searching the audit log. A field that is None matches every record.
+
+    `action` matches the start of a record's action or event type. `actor` is a member's or API key's name.
+    """
 
     action: str | None = None
     actor: str | None = None
@@ -59,7 +62,8 @@ class AuditRecord:
 async def list_records(
     conn: Connection, workspace_id: UUID, filters: AuditFilter, page: PageRequest
 ) -> Page[AuditRecord]:
-    """List records that are not archived yet, newest first. Index: `audit_events_list`."""
+    """Return a page of the workspace's audit log, newest first. Archived records are not included."""
+    # Uses the index audit_events_list.
     events = audit_events.c
     actors = union_all(
         *(

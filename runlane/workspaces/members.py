@@ -1,8 +1,8 @@
-"""Members of a workspace, and the permission groups that give them their scopes.
+"""Members of a workspace, and the groups that define their permissions (scopes).
 
-An invitation is stored as a member who has not signed in yet. The `caller` of a change must hold every scope
-that it gives or takes away (`scope.not_grantable`). A per-workspace lock (`MEMBER_QUOTA`) serializes the
-changes.
+An invitation is stored as a member who has not signed in yet. Callers may grant or remove only permissions
+that they hold themselves; otherwise `scope.not_grantable` is raised. Changes within a workspace take a lock
+(`MEMBER_QUOTA`), so they run one at a time.
 """
 
 import re
@@ -202,7 +202,7 @@ async def delete_group(
 
 
 async def list_members(conn: Connection, workspace_id: UUID) -> list[MemberDetails]:
-    """List members and invitations by name."""
+    """List a workspace's members and invited people, sorted by email address or user name."""
     statement = _DETAILS.where(members.c.workspace_id == workspace_id).order_by(members.c.subject)
     return await query.fetch_all(conn, statement, MemberDetails)
 
@@ -227,9 +227,9 @@ async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> Mem
 
 
 async def save_member(conn: Connection, workspace_id: UUID, subject: str, group: str) -> MemberRow:
-    """Add a member to a workspace, or move an existing one, with the permission group named `group`.
+    """Put a person in the permission group named `group`, adding them to the workspace if necessary.
 
-    `subject` is the member's email address or user name. This does not check the caller's permissions,
+    `subject` is the person's email address or user name. This does not check the caller's permissions,
     because it serves the operator's CLI.
 
     Raises:
@@ -248,7 +248,7 @@ async def save_member(conn: Connection, workspace_id: UUID, subject: str, group:
 async def invite_member(
     conn: Connection, workspace_id: UUID, email: str, group: str, caller: Principal, audit: AuditContext
 ) -> MemberDetails:
-    """Create an invitation, replacing an earlier one for the address and invalidating its link.
+    """Invite an email address to a workspace. An earlier invitation to that address stops working.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).
@@ -318,7 +318,9 @@ async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UU
 
 
 async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collection[str] | None) -> None:
-    """Record that a member signed in. If they were only invited so far, this accepts the invitation.
+    """Record that a member signed in. For an invited person, this also accepts the invitation.
+
+    `max_scopes`, if given, is the most permissions that the member may have for this sign-in to be valid.
 
     Raises:
         Unauthenticated: `sign_in.invalid`, if the member was removed, the invitation has expired, or the
@@ -338,7 +340,7 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 
 
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
-    """Link a single sign-on account to the memberships and invitations of its verified email address.
+    """Link a single sign-on account to every workspace membership or invitation with its email address.
 
     Returns the linked memberships by workspace name. Needs the `runlane_system` database role, because the
     query spans workspaces.

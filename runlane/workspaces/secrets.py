@@ -45,7 +45,7 @@ class SecretRow:
 
 @dataclass(frozen=True, slots=True)
 class DecryptedSecrets:
-    """Plaintext values by name, and the requested names that do not exist."""
+    """The result of decrypting secrets: `values` by name, and in `missing` the names that were not found."""
 
     values: Mapping[str, str] = field(repr=False)
     missing: Collection[str]
@@ -81,7 +81,7 @@ async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audi
 
 
 async def delete_secret(conn: Connection, workspace_id: UUID, name: str, audit: AuditContext) -> SecretRow:
-    """Delete a secret, or raise `secret.not_found`. Jobs that refer to it fail when they are claimed."""
+    """Delete a secret, or raise `secret.not_found`. Queued scan jobs that need the secret will fail."""
     statement = delete(secrets).where(secrets.c.workspace_id == workspace_id, secrets.c.name == name)
     deleted = await query.fetch_optional(conn, statement.returning(*_COLUMNS), SecretRow)
     row = require_found(deleted, "secret", name, "List secrets with `runlane secret list`.")
@@ -118,10 +118,10 @@ async def reencrypt_secrets(conn: Connection, keyring: Keyring) -> int:
 async def reencrypt_table(
     conn: Connection, keyring: Keyring, table: Table, get_context: Callable[[Record], str]
 ) -> int:
-    """Re-encrypt the rows that use an older key with the newest key, and return their number.
+    """Re-encrypt a table's secrets with the newest key, and return the number of rows that changed.
 
-    Idempotent; needs the `runlane_system` database role. `get_context` returns the associated data with which
-    a row's value is encrypted.
+    Idempotent; needs the `runlane_system` database role. `get_context` must return the associated data (AAD)
+    that a row was encrypted with, such as its workspace id and name.
 
     Raises:
         Unavailable: The keyring is empty or lacks a row's old key (`secret.no_key`).

@@ -93,7 +93,7 @@ async def find_workspace(conn: Connection, name_or_id: str) -> UUID:
 
 
 async def list_workspaces(conn: Connection, workspace_id: UUID | None = None) -> list[WorkspaceRow]:
-    """Return all workspaces by name, or only the given one."""
+    """Return all workspaces sorted by name, or only the one with the id `workspace_id`."""
     networks = cast(workspaces.c.allowed_networks, ARRAY(Text))
     statement = select(*query.columns(workspaces, WorkspaceRow, allowed_networks=networks))
     statement = statement.where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.name)
@@ -124,9 +124,9 @@ async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequenc
 
 
 async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspacePolicy) -> WorkspacePolicy:
-    """Update a workspace's capacity settings and return all of them.
+    """Change a workspace's capacity settings, such as its limit on concurrent runs, and return them all.
 
-    The new settings apply from the next time that a run starts or jobs are dispatched or claimed.
+    Fields of `policy` that are None stay unchanged. Work that is already running is not interrupted.
 
     Raises:
         Invalid: A value is out of range (`workspace.share`, `workspace.open_runs`).

@@ -44,9 +44,9 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class RedeemedLink(MemberRow):
-    """The member that a one-time link signs in.
+    """The member who has just used a one-time sign-in link.
 
-    The resulting session is valid only while the member has no permissions beyond `max_scopes`.
+    If `max_scopes` is set, the member's session works only while all their permissions are in that list.
     """
 
     max_scopes: list[str] | None
@@ -72,10 +72,10 @@ async def create_link(
     lifetime: timedelta = LINK_LIFETIME,
     max_scopes: list[str] | None = None,
 ) -> str:
-    """Return a URL under `base_url` that signs the member in once, within `lifetime`.
+    """Return a one-time URL under `base_url` that signs the member in. It expires after `lifetime`.
 
     If the member gains a permission outside `max_scopes`, the link and any session started from it stop
-    working. This keeps the link's creator from signing in with it to obtain the member's new permissions.
+    working. Otherwise, whoever created the link could use it to gain that permission too.
     """
     token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
@@ -119,10 +119,10 @@ async def open_session(
 async def find_session(
     conn: Connection, token: str, pepper: bytes, *, idle_timeout: timedelta, is_activity: bool
 ) -> Session | None:
-    """Return the console session that a token belongs to, or None if it has ended.
+    """Return the web console session that a token belongs to, or None if it has ended.
 
-    This needs the `runlane_system` database role. With `is_activity`, the idle timeout restarts, with a
-    precision of one minute.
+    Set `is_activity` if the request counts as user activity; the idle timeout then restarts, at most once a
+    minute. This needs the `runlane_system` database role.
     """
     row = await conn.fetchrow(_FIND, hash_secret(token, pepper), idle_timeout)
     if row is None:
@@ -140,7 +140,7 @@ async def close_session(conn: Connection, session: Session) -> None:
 async def record_member_action(
     conn: Connection, member: MemberRow, action: AuditAction, value: str | None = None
 ) -> None:
-    """Write an audit entry, such as for a sign-in, in which the member is both the actor and the subject."""
+    """Write an audit log entry for something that a member did to their own account, such as signing in."""
     entry = AuditEntry(action, member.workspace_id, names.member_subject(member.id), None, value=value)
     await record_audit(conn, AuditContext(Actor(str(member.id), "member"), member.subject), entry)
 

@@ -1,4 +1,7 @@
-"""Background tasks and an API client for Runlane. Names are imported on first use, for a fast start-up."""
+"""The Python SDK for defining background tasks and calling Runlane's API.
+
+Its classes and functions are imported on first use, so that importing the package is fast.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING

@@ -80,10 +80,10 @@ class ItemHandle(Generic[T]):
 
 
 class Client(RestClient):
-    """A blocking, thread-safe client. All methods raise `ApiError`; `filters` are the API's query parameters.
+    """A blocking, thread-safe client for Runlane's API. A failed request raises `ApiError`.
 
-    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that `runlane
-    up` saved.
+    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that
+    `runlane up` saved. Methods that take `filters` send them as query parameters.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
@@ -156,7 +156,10 @@ class Client(RestClient):
         raise TimeoutError(f"Work item {item_id} did not end within {timeout} s.")
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
-        """Start a scan of existing targets, given by id or value. `fields` are those of POST /v1/runs."""
+        """Start a scan run of existing targets, each given by its id or by a value such as `example.com`.
+
+        `definition` names the set of scan steps to run. `fields` are added to the body of `POST /v1/runs`.
+        """
         body = {
             "targets": [self._target_id(target) for target in targets],
             "definition": definition,

@@ -81,9 +81,9 @@ class Codec(Generic[ArgsT]):
 
 
 class Function(Generic[ArgsT, ResultT]):
-    """The name and types of a function that a handler can ask its queue worker's process to run.
+    """The declaration of a function that runs in the queue worker: its name, argument type and result type.
 
-    See `HandlerContext.call`.
+    A handler runs in a separate process and invokes the function with `HandlerContext.call`.
     """
 
     def __init__(self, name: str, args: type[ArgsT], result: type[ResultT]) -> None:
@@ -104,10 +104,10 @@ class Writer(Generic[ArgsT]):
 
 
 class Statement(Writer[Sequence[Any]]):
-    """One SQL statement with the parameters $1, $2, …, for `HandlerContext.commit`.
+    """A SQL statement with parameters ($1, $2, …) that a handler can pass to `HandlerContext.commit`.
 
-    Create statements at import time. The worker refuses any that are created later, so a payload cannot
-    inject SQL.
+    Create each statement at module level. The worker refuses statements that are created after import, so
+    that a work item's payload cannot inject SQL.
     """
 
     declared: ClassVar[set[str]] = set()
@@ -134,7 +134,7 @@ class FollowUpOptions:
 
 @dataclass(frozen=True, slots=True)
 class FollowUp:
-    """A work item that a handler has requested, which is enqueued when the handler's own item completes."""
+    """A new work item that a handler has requested. It is enqueued when the handler's own item completes."""
 
     index: int
     """Position among the parent's follow-ups. Dependencies have lower indexes, which rules out cycles."""
@@ -146,9 +146,9 @@ class FollowUp:
 
 @dataclass(slots=True)
 class AttemptEffects:
-    """The usage counters, new work items, database writes and events that a handler's attempt has produced.
+    """A buffer for what one run of a handler produces: usage counters, new work items, writes and events.
 
-    Write arguments and event data are held as JSON text.
+    The arguments of database writes and the data of events are held as JSON text.
     """
 
     writes: list[tuple[str, str]] = field(default_factory=list)

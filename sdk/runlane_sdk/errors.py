@@ -30,7 +30,7 @@ class Error(Exception):
 
 
 class TransientError(Error):
-    """A handler's error that may go away, so its work item is retried.
+    """An error that a handler raises for a temporary problem, so that its work item is retried.
 
     `delay` is the minimum time until the next attempt.
     """
@@ -44,7 +44,7 @@ class TransientError(Error):
 
 
 class PermanentError(Error):
-    """A handler's error that a retry would not fix, so its work item fails without further attempts."""
+    """An error that a handler raises to fail its work item without further attempts."""
 
     default_code = "work.permanent"
 
@@ -94,6 +94,6 @@ class WorkFailed(Error):
 
 
 class EventsMissed(Error):
-    """An error for an event stream that cannot resume, because the missed events cannot be replayed."""
+    """An error raised when an event stream reconnects but the server cannot replay the events in the gap."""
 
     default_code = "events.missed"

@@ -34,10 +34,10 @@ class FailureClassification:
 
 
 def classify(error: BaseException) -> FailureClassification:
-    """Classify an exception raised by a handler.
+    """Decide whether a handler's exception is transient, so that its work item is retried, or permanent.
 
-    Checks the types of the error and those it wraps, then their messages, outermost first. An exception
-    group is transient only if all its members are.
+    The types of the exception and of its causes are checked first. If none is recognized, their messages are
+    searched for phrases such as "timeout". An exception group is transient only if all its members are.
     """
     if isinstance(error, BaseExceptionGroup):
         return min(map(classify, error.exceptions), key=lambda member: (member.is_transient, -member.delay))
@@ -64,9 +64,9 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def _requested_delay(error: BaseException) -> timedelta:
-    """Return the retry delay that an exception asks for, limited to the allowed range.
+    """Return the retry delay of a `TransientError`, limited to the range 0 to `MAX_REQUESTED_DELAY`.
 
-    A delay of the wrong type is ignored, so that it cannot hide the original error.
+    Returns zero for other exceptions, and for a delay that is not a `timedelta`.
     """
     delay = getattr(error, "delay", None)
     if not isinstance(error, TransientError) or not isinstance(delay, timedelta):
@@ -75,9 +75,9 @@ def _requested_delay(error: BaseException) -> timedelta:
 
 
 def _classify_by_http_status(error: BaseException) -> FailureClassification | None:
-    """Classify an error by the HTTP status that it carries, or return None if that does not decide.
+    """Classify an error as transient if it has an HTTP status such as 429 or 503. Otherwise return None.
 
-    This knows the status attributes of httpx, requests, aiohttp, urllib and most generated API clients.
+    This works for the errors of httpx, requests, aiohttp, urllib and most generated API clients.
     """
     for source in (getattr(error, "response", None), error):
         status = getattr(source, "status_code", None) or getattr(source, "status", None)

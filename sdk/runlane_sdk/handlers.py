@@ -70,10 +70,7 @@ class HandlerContext(Generic[PayloadT_co]):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the item was cancelled, timed out or taken by another worker.
-
-        If so, its result will be rejected.
-        """
+        """Whether the handler should stop: its item was cancelled, timed out or went to another worker."""
         return self._link.is_stopped
 
     def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
@@ -117,7 +114,7 @@ class HandlerContext(Generic[PayloadT_co]):
     async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
         """Call a registered function in the queue worker's process, and return its result.
 
-        Its errors are raised as `TransientError` or `PermanentError`.
+        If the function fails, this raises `TransientError` or `PermanentError`.
         """
         request = CallMessage(id=next(_REQUEST_IDS), name=function.name, args=function.args.encode(args))
         return function.result.decode(await asyncio.wrap_future(self._link.request(request)))
@@ -145,7 +142,7 @@ def current_context() -> HandlerContext[Payload]:
 
 @contextmanager
 def use_context(context: HandlerContext[Payload]) -> Iterator[None]:
-    """Make `current_context` return a context for the duration of the block."""
+    """Make `current_context()` return `context` until the `with` block exits."""
     token = _CURRENT.set(context)
     _RUNNING.append(context)
     try:
@@ -188,7 +185,9 @@ def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], W
 
 
 def find_handlers(modules: Iterable[str]) -> dict[str, WorkHandler[Any]]:
-    """Import modules and return, by kind, the handlers in their top-level variables, lists and tuples.
+    """Import `modules` and return their work item handlers, keyed by the name of the kind that they handle.
+
+    A handler is found if it is a module-level variable, or an element of a module-level list or tuple.
 
     Raises:
         InvalidInput: A module has no handler (`kind.no_handler`), or a kind has two (`kind.duplicate`).

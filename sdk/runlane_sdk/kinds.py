@@ -116,11 +116,9 @@ class WorkKind(Generic[PayloadT_co]):
             ) from None
 
     def dump(self, payload: Payload) -> dict[str, Any]:
-        """Convert a payload's explicitly set fields to JSON values.
-
-        Unset fields are omitted, so that the JSON stays the same if a field's default changes in the code.
-        The API would reject a repeated request that has the same idempotency key but different JSON.
-        """
+        """Convert a work item's payload to JSON values, leaving out fields that were not set explicitly."""
+        # Defaults are left out so that changing one cannot make the API reject a repeated request, which must
+        # have the same JSON as the first request with its idempotency key.
         if type(payload) is not self.payload:
             detail = (
                 f"The payload for {self.name} must be a {self.payload.__name__}, "

@@ -118,7 +118,7 @@ Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 class ReadyMessage(Payload):
     """A handler process's message that it has imported its handlers and can accept work.
 
-    `kinds` describes an application's handlers, and is not set for the built-in ones.
+    `kinds` lists the kinds of work item that it handles. It is empty for Runlane's built-in handlers.
     """
 
     type: Literal["ready"] = "ready"
@@ -160,7 +160,10 @@ class CallMessage(Payload):
 
 
 class WriteSpec(Payload):
-    """A requested database write: a `Writer`'s name or a `Statement`'s SQL, and its arguments as JSON."""
+    """A database write that a handler asks the queue worker to make.
+
+    `name` is either a SQL statement or the name of a registered write function. `args` is JSON text.
+    """
 
     name: str
     args: str
@@ -174,9 +177,10 @@ class EventSpec(Payload):
 
 
 class FollowUpSpec(Payload):
-    """A work item that a handler asks to enqueue (a follow-up).
+    """A new work item that a handler asks the queue worker to enqueue (a follow-up).
 
-    `after` lists its dependencies, as item ids or as indexes into the same handler's other follow-ups.
+    `after` lists its dependencies. Each is the id of an existing item, or the index of another follow-up from
+    the same handler.
     """
 
     kind: str
@@ -211,9 +215,8 @@ class SuccessMessage(_ResultMessage):
     def ends_batch(self) -> bool:
         """Whether the handler process skips the remaining work items of its batch after this result.
 
-        It does so if the process has asked to be replaced by a fresh one. It also does so if the handler
-        requested new items, database writes or events, which the worker may have to commit before the next
-        item runs.
+        This is true if the process must be replaced. It is also true if the handler requested new items,
+        database writes or events, because the worker may have to commit those first.
         """
         return bool(self.retire or self.follow_ups or self.writes or self.events)
 
@@ -273,7 +276,7 @@ def build_progress(note: object, done: object, total: object) -> ProgressMessage
 
 
 def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
-    """Convert a validated follow-up item (one that a handler enqueues) to its wire format."""
+    """Convert a new work item that a handler requested to the form that is sent to the queue worker."""
     kind, options = follow_up.kind, follow_up.options
     return FollowUpSpec(
         kind=kind.name,
@@ -321,7 +324,10 @@ def _describe(error: BaseException) -> str:
 
 
 def _truncate_message(text: str) -> str:
-    """Truncate an error message at a word boundary, because a partial credential would not be masked."""
+    """Truncate a long message at a space.
+
+    Cutting inside a word could leave part of a credential, which the worker would not recognize and mask.
+    """
     return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH].rpartition(" ")[0]
 
 

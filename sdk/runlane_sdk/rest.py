@@ -104,7 +104,11 @@ class RestClient:
         return self.request("PUT", path, json=body, idempotent=True)
 
     def patch(self, path: str, body: Json) -> Json:
-        """Read a resource's version, then update it with If-Match, which fails if it changed in between."""
+        """Update a resource with PATCH.
+
+        This first fetches the resource's version and sends it as `If-Match`, so the update fails if someone
+        else changes the resource in between.
+        """
         version = self.get(path)["version"]
         return self.request("PATCH", path, json=body, headers={"If-Match": f'"{version}"'})
 
@@ -229,7 +233,7 @@ def load_profile() -> ClientProfile:
 
 
 def read_profile(path: Path) -> ClientProfile | None:
-    """Read a profile file, or return None if it is missing or malformed."""
+    """Read an API URL and key from a JSON file. Return None if the file is missing or malformed."""
     try:
         return ClientProfile(**json.loads(path.read_text()))
     except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):

@@ -95,9 +95,10 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return ItemHandle(queue.enqueue(self, payload, **self._options).id, queue, self._result)
 
     def follow_up(self, /, *args: P.args, **kwargs: P.kwargs) -> FollowUp:
-        """From inside another handler, enqueue a call of this task once that handler's item completes.
+        """Schedule this task to run after the currently running task has succeeded.
 
-        The call is enqueued in the transaction that completes the item, so it is never lost or duplicated.
+        Call this only from inside a task or handler. The new work item is enqueued in the transaction that
+        completes the current one, so it is never lost or duplicated.
         """
         options: dict[str, Any] = dict(self._options)
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]

@@ -61,10 +61,10 @@ class _Link:
 
 
 class InlineQueue:
-    """A queue that runs each item as it is enqueued, passing its payload and result through JSON.
+    """A work queue for tests that runs each task immediately when it is enqueued.
 
-    A handler's exception is raised by `enqueue`. The work items, events and database writes that it requests
-    are recorded but not executed.
+    Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
+    `enqueue` raises it too. Work items, events and database writes that the task requests are only recorded.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:

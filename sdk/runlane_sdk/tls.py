@@ -31,9 +31,9 @@ def system_ca_file() -> str | None:
 
 
 def ssl_context() -> "ssl.SSLContext | None":
-    """Like `create_ssl_context`, but the context is shared and must not be changed.
+    """Return the process's shared TLS client context, or None if no custom CA file is configured.
 
-    Loading the authorities takes tens of milliseconds, so they are read once per process.
+    Do not modify the context. It is cached because loading CA certificates takes tens of milliseconds.
     """
     return _shared_context(os.environ.get("SSL_CERT_FILE"), ca_file())
 
@@ -44,7 +44,9 @@ def _shared_context(*_cache_key: str | None) -> "ssl.SSLContext | None":
 
 
 def create_ssl_context() -> "ssl.SSLContext | None":
-    """Create a TLS client context, or return None if the caller's defaults should be used.
+    """Create a TLS client context that trusts the CAs in `RUNLANE_CA_FILE` as well as the default ones.
+
+    Returns None if neither `RUNLANE_CA_FILE` nor `SSL_CERT_FILE` is set.
 
     Raises:
         NotConfigured: `RUNLANE_CA_FILE` is unreadable or contains no certificate.

@@ -1,4 +1,4 @@
-"""Completion of a work item in its own transaction, together with the writes that its handler requested."""
+"""Marking a work item as done in the same transaction as the database writes that its handler requested."""
 
 import asyncio
 import json
@@ -48,10 +48,10 @@ class Committer:
     kinds: Mapping[str, AnyKind]  # The kinds of work item that this worker runs.
 
     def is_needed(self, message: SuccessMessage) -> bool:
-        """Return whether a handler's result must be committed in its own transaction instead of in a batch.
+        """Return whether a successful work item needs its own transaction to store its result.
 
-        That is the case if the handler requested database writes or events, or enqueued work items of a kind
-        that this worker does not run.
+        Most results share a transaction with others. A result needs its own if the handler requested database
+        writes, events, or new work items of a kind that this worker does not run.
         """
         has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
         return bool(message.writes or message.events or has_other_kinds)
@@ -61,8 +61,8 @@ class Committer:
     ) -> ReportResult:
         """Mark a work item as done and make its handler's database writes, in one transaction.
 
-        The writes happen exactly once. If the database is down, this waits for it. `statements` is the
-        allow-list of SQL that the handler may request, which its process declared at startup.
+        The writes happen exactly once. If the database is down, this waits for it. `statements` lists the SQL
+        statements that the handler is allowed to run.
 
         Raises:
             Exception: A requested write or new work item failed. The transaction was rolled back.

@@ -1,7 +1,7 @@
-"""Batched writing of attempt results.
+"""Writing of work item results to the database in batches.
 
-Results that arrive during one write form the next batch. A batch that fails is bisected, so one bad result
-does not block the others.
+Results that arrive during one write form the next batch. If a batch fails, each half is retried separately,
+so that one bad result does not block the others.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ POSTPONE_LOCKED_S: Final = 2.0
 class BatchCompleter:
     """Buffers the results of work items and writes them to the database in batches.
 
-    `on_done` is called for an item once its result has been written or given up on.
+    `on_done` is called with each item after its result has been written, or dropped because of an error.
     """
 
     def __init__(self, pool: Pool, worker: str, on_done: Callable[[InFlightItem], None]) -> None:
@@ -152,10 +152,10 @@ class BatchCompleter:
 
 
 async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> list[str]:
-    """Store reports of work item attempts, and return for each its outcome or why it was rejected.
+    """Store a worker's reports on work items, and return a status for each, such as `done` or `cancelled`.
 
-    The reports must all be of one class, such as `AttemptSuccess`. Their usage counters, such as tokens, are
-    stored even if the report is rejected.
+    The reports must all be of one class, such as `AttemptSuccess`. Usage counters, such as tokens, are stored
+    even for a report that is rejected.
     """
     await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):

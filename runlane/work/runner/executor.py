@@ -126,8 +126,8 @@ class WorkerSlots:
 class ExecutorConfig:
     """The settings of the executor that runs work items. `worker` is the name of this worker process.
 
-    Each of `programs` is a set of handler modules. If two of them handle the same kind of item, the later one
-    is used.
+    Each of `programs` is a set of Python modules with handlers. If two programs have a handler for the same
+    kind of work item, the later program's handler is used.
     """
 
     worker: str
@@ -191,9 +191,9 @@ class WorkExecutor:
 
     @property
     def kinds(self) -> list[str]:
-        """The kinds of item that can be claimed now.
+        """The names of the kinds of work item that this worker can run now.
 
-        Kinds whose handler processes fail to start are excluded.
+        A kind is left out while the process for its handler fails to start.
         """
         return [name for name, processes in self._processes.items() if processes.is_available]
 
@@ -203,7 +203,11 @@ class WorkExecutor:
         return len(self._slots)
 
     def capacity(self, lane: str) -> int:
-        """Return how many more `extraction` or `general` work items (`lane`) this worker may claim now."""
+        """Return how many more work items this worker may claim now.
+
+        `lane` selects a group of worker slots: `extraction` (reserved for extracting facts from documents) or
+        `general` (the rest).
+        """
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
         if lane == ClaimLane.EXTRACTION:
@@ -219,9 +223,10 @@ class WorkExecutor:
         return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
 
     async def claim(self, lane: str) -> int:
-        """Claim and start as many `extraction` or `general` work items as fit, and return their number.
+        """Claim and start work items to fill this worker's free slots, and return how many were claimed.
 
-        Claimed items run even if the caller is cancelled.
+        `lane` selects the group of slots: `extraction` or `general`. Claimed items run even if the caller is
+        cancelled.
 
         Raises:
             OSError, asyncpg.PostgresError: The database is unavailable.
@@ -261,7 +266,7 @@ class WorkExecutor:
         self._fill_slots()
 
     def _fill_slots(self) -> None:
-        """Start as many of the claimed but not yet started work items as there are free slots for."""
+        """Start claimed work items that are still waiting, until the worker has no free capacity left."""
         if self._is_closed:
             return
         if self._is_draining:
@@ -314,10 +319,8 @@ class WorkExecutor:
         self._log.info("work_drained", stopped=stopped, unwritten=len(self._in_flight))
 
     async def _release(self, item: InFlightItem) -> None:
-        """Release a lease without counting a failure, so that another worker can claim the item at once.
-
-        Each item has its own transaction, so a locked row delays no other.
-        """
+        """Give up a work item's lease, so that another worker can claim it at once. No failure is counted."""
+        # Each item has its own transaction, so that one locked row does not delay the other items.
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 await conn.execute("SET LOCAL lock_timeout = '3s'")
@@ -368,10 +371,10 @@ class WorkExecutor:
             self._log.warning("work_start_not_recorded", **item.log_fields, error=type(error).__name__)
 
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
-        """Remove and return the waiting work items to run after `first` in the same handler process.
+        """Take work items from the waiting list to run after `first` in the same handler process.
 
-        They must use the same handler modules and capacity class (lane) as `first`. Their number is limited
-        so that the waiting items are divided evenly among the worker's slots.
+        Only items with the same handler modules and class (lane) as `first` are taken. The process gets no
+        more than an even share of the waiting items, so that other processes also have work.
         """
 
         def can_follow(item: InFlightItem) -> bool:
@@ -420,10 +423,10 @@ class WorkExecutor:
     async def _attempt(
         self, item: InFlightItem, child: HandlerProcess, submission: Submission
     ) -> AttemptReport | None:
-        """Wait for a work item's handler to finish, and return the report to write to the database.
+        """Wait for a work item's handler to finish, and return the report that the caller must store.
 
-        A successful result with side effects, such as database writes, is committed here instead. In that
-        case the return value is None.
+        Returns None if this method has already stored the result. It does so when a successful handler
+        requested side effects, such as database writes.
         """
         if (message := await self._wait_for_handler(item, submission)) is None:
             exit_status = await child.kill()
@@ -549,7 +552,7 @@ async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LaneWatcher:
-    """A background task that triggers a claim whenever work items are due and this worker has capacity."""
+    """A background task that makes this worker claim work items whenever some are due and it has capacity."""
 
     pool: Pool
     executor: WorkExecutor
@@ -557,7 +560,10 @@ class LaneWatcher:
     is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
-        """Trigger claims for `extraction` or `general` work items (`lane`) whenever some are due, forever."""
+        """Watch for due work items forever, and make this worker claim them when it has free slots.
+
+        `lane` selects the group of worker slots to fill: `extraction` or `general`.
+        """
         notifier = self.executor.notifier
         with notifier.subscribe() as wakeup:
             while True:
@@ -570,9 +576,10 @@ class LaneWatcher:
                     await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
 
     async def _check(self, lane: str) -> timedelta | None:
-        """Trigger a claim if `extraction` or `general` work items (`lane`) are due and there is capacity.
+        """Ask Temporal to make this worker claim work items, if some are due and the worker has free slots.
 
-        Returns how long to wait before checking again, or None if a claim was triggered.
+        `lane` selects the group of slots: `extraction` or `general`. Returns None if the request was made,
+        and otherwise how long to wait before checking again.
         """
         if self.is_polling(lane) or not self.executor.capacity(lane):
             return CHECK_INTERVAL

@@ -1,4 +1,4 @@
-"""The in-memory state of a work item that a worker has claimed, and the reports of how it can end."""
+"""The in-memory state of a claimed work item, and builders of its success and failure reports."""
 
 import json
 import time
@@ -59,11 +59,10 @@ class InFlightItem:
 
     @property
     def needs_start_record(self) -> bool:
-        """Whether the worker must record this work item's start in the database before running it.
+        """Whether the worker must record in the database that it is starting this work item.
 
-        An item that repeatedly crashes workers is eventually marked as failed. An item that was claimed in
-        advance may still be waiting when its worker crashes, so the crash counts against it only if its start
-        was recorded. To save a write, the start of a first attempt is not recorded.
+        This is true for an item that was claimed in advance and is not on its first attempt. If the worker
+        crashes, the record shows that the item was running and may have caused the crash.
         """
         return self.is_prefetched and self.claimed.attempt > 1
 
@@ -85,11 +84,11 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Let a running handler continue after its lease expired and this worker claimed the item again.
+        """Replace this work item's expired lease with the new lease `claimed`, so its handler can continue.
 
-        `claimed` is the new claim, which replaces the expired one. Returns False, and changes nothing, if the
-        handler is being stopped, its attempt was recorded as failed, or another worker claimed the item in
-        between.
+        This applies when a worker claims an item that it is still running. Returns False, and changes
+        nothing, if the handler is being stopped, the attempt was recorded as failed, or another worker
+        claimed the item in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
@@ -109,9 +108,9 @@ class InFlightItem:
 def success_result(
     item: InFlightItem, message: SuccessMessage, kinds: Mapping[str, AnyKind]
 ) -> AttemptSuccess:
-    """Build the success report for a handler's result and the new work items that it requested.
+    """Convert a handler's success message to the report that is stored in the database.
 
-    Raises `Invalid` if either is not valid.
+    Raises `Invalid` if the handler's return value, or a new work item that it requested, is not valid.
     """
     follow_ups = follow_up_items(message.follow_ups, kinds)
     return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
@@ -184,7 +183,10 @@ def _permanent_failure(item: InFlightItem, error: str) -> AttemptFailure:
 
 
 def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind]) -> tuple[NewItem, ...]:
-    """Validate the items that a handler enqueues, as the API validates new items, or raise `Invalid`."""
+    """Validate the new work items that a handler requested, and convert them for enqueuing.
+
+    Raises `Invalid` for an unknown kind or an invalid payload.
+    """
     items = []
     for spec in specs:
         kind = require_kind(kinds, spec.kind)

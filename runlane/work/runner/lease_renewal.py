@@ -29,8 +29,8 @@ PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one ren
 class LeaseRenewer:
     """A background task that keeps renewing the leases of a worker's work items.
 
-    It calls `on_lost` for an item that the worker no longer owns, such as a cancelled one. An expired lease
-    alone is not a loss: a late result is still accepted as long as nobody has claimed the item again.
+    It calls `on_lost` for an item that the worker can no longer complete, for example because it was
+    cancelled or another worker claimed it. A lease that has merely expired does not trigger the call.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class LeaseRenewer:
         self._wakeup.set()
 
     def renew_soon(self) -> None:
-        """Renew the leases within `PROGRESS_DELAY_S`, in order to save the handlers' progress and usage."""
+        """Renew the leases within `PROGRESS_DELAY_S` seconds. A renewal also saves handlers' progress."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._progress_due_at:
             self._progress_due_at = loop.time() + PROGRESS_DELAY_S
@@ -87,10 +87,10 @@ class LeaseRenewer:
     async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
         """Extend one work item's lease, and return whether its handler should keep working.
 
-        Returns False only if the item's result is certain to be rejected. In particular, a database outage
-        alone does not make this False. Otherwise the handler might return early, and its incomplete result
-        would be accepted once the database is back.
+        Returns False only if the item's result is certain to be rejected, for example after a cancellation. A
+        database outage alone does not make this False.
         """
+        # If an outage made the handler return early, its incomplete result would be accepted later.
         try:
             async with self._lock:
                 lost = await self._renew([item], duration)
@@ -129,9 +129,9 @@ class LeaseRenewer:
 async def _save_usage(
     conn: Connection, items: Sequence[InFlightItem]
 ) -> dict[InFlightItem, Mapping[str, float]]:
-    """Store the changed usage counters of running work items, and return the stored totals by item.
+    """Store the usage counters, such as tokens, of running work items, so that a crash cannot lose them.
 
-    This keeps the usage from being lost if the worker crashes.
+    Only items whose counters have changed are written. Returns the counters that were stored, by item.
     """
     if changed := {item: item.reported_usage for item in items if item.reported_usage != item.saved_usage}:
         reports = [item.usage_report() for item in changed]

@@ -1,4 +1,4 @@
-"""Detection of dead queue workers on the same host, whose items need not wait for their leases to expire.
+"""Detection of dead queue workers on this host, so that their work items can be requeued at once.
 
 Each worker locks a file that is named after it, and its handler processes inherit the lock. The kernel
 releases the lock when the last of them has exited, so a free lock proves that none of the worker's items is
@@ -64,7 +64,10 @@ def _create_locked(folder: Path, worker: str) -> int:
 
 
 async def recover_dead_workers(pool: Pool, folder: Path) -> None:
-    """Expire the leases of every worker whose file in `folder` is no longer locked, and delete the file."""
+    """Find the queue workers on this host that have died, and expire the leases on their work items.
+
+    A live worker keeps its file in `folder` locked. An unlocked file marks a dead worker, and is deleted.
+    """
     for path in _find_unlocked(folder):
         worker = path.name.removesuffix(_SUFFIX)
         async with pool.acquire() as conn, conn.transaction():
@@ -75,7 +78,7 @@ async def recover_dead_workers(pool: Pool, folder: Path) -> None:
 
 
 async def watch_for_dead_workers(pool: Pool, folder: Path) -> None:
-    """Run `recover_dead_workers` forever."""
+    """Keep checking for dead queue workers on this host, and expire the leases on their work items."""
     while True:
         await recover_dead_workers(pool, folder)
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -45,9 +45,10 @@ class Notifier:
 
 
 async def listen_for_work(pool: Pool, notifier: Notifier, check_leases: Callable[[], None]) -> None:
-    """Forward PostgreSQL notifications forever: new work to `notifier`, cancellations to `check_leases`.
+    """Listen for the work queue's PostgreSQL notifications forever.
 
-    Both are also triggered after each reconnect, because notifications may have been missed.
+    New work wakes `notifier`, and a cancelled item triggers a call to `check_leases`. Both also happen after
+    each reconnect, because notifications may have been missed.
     """
 
     def catch_up() -> None:

@@ -29,9 +29,10 @@ class OutputForwarder:
         self._lines = self._bytes = self._dropped = 0
 
     def begin_batch(self, tags: Iterable[Mapping[str, object]]) -> None:
-        """Set the log fields for each work item that the handler process is about to run, in order.
+        """Set the log fields to attach to a handler process's output, with one mapping per work item.
 
-        The process writes a marker in its output when it moves on to the next item.
+        `tags` must be in the order in which the items will run. The process prints a marker between items,
+        and the next mapping applies from there.
         """
         self._next_tags = iter(tags)
         self.tags = next(self._next_tags)

@@ -1,4 +1,7 @@
-"""A pool of handler processes. They start on demand, and are stopped when idle or at a resource limit."""
+"""A pool of the processes that run work item handlers.
+
+A process starts on demand, and is stopped when it has been idle for too long or reaches a resource limit.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -84,9 +84,9 @@ class WaitingItems:
         return taken
 
     def schedule_expiry(self) -> None:
-        """Set a timer for when the longest-waiting work item will have waited for `MAX_WAIT_S`.
+        """Set the timer that removes claimed work items once they have waited `MAX_WAIT_S` without starting.
 
-        Call this after starting every item for which there is a free slot.
+        Call this after starting all the items that can start now.
         """
         if self._timer is not None:
             self._timer.cancel()

@@ -1,4 +1,4 @@
-"""The worker's handle to one handler process."""
+"""Starting, messaging and killing a child process that runs work item handlers."""
 
 import asyncio
 import json
@@ -96,7 +96,10 @@ class _Tickets:
 
 
 class HandlerProcess(asyncio.SubprocessProtocol):
-    """A child process that runs work item handlers, in its own session and with a watchdog process."""
+    """The queue worker's handle to a child process that runs work item handlers.
+
+    The child has its own Unix session. A watchdog process kills it if the worker exits.
+    """
 
     ready: ReadyMessage
     _tickets: _Tickets
@@ -120,10 +123,9 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     ) -> "HandlerProcess":
         """Start a process for running work item handlers, and wait until it has imported them.
 
-        `RUNLANE_*` variables contain addresses and secrets, so the process inherits only `RUNLANE_CA_FILE`.
-
-        `lock_fd` is a file lock that tells other workers that this worker is alive. The process inherits the
-        lock, so that other workers do not consider this one dead while a handler is still running.
+        The process inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they may contain
+        secrets. It does inherit `lock_fd`, the locked file that shows other workers that this worker is
+        alive.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
@@ -193,8 +195,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     def submit(self, batch: Sequence[Submission], on_recalled: Callable[[int], None]) -> None:
         """Send a batch of work items to the handler process, which runs them one after another.
 
-        The previous batch must have ended, and no item may appear twice. If the last items of the batch are
-        taken back before they start (see `recall`), `on_recalled` is called with their number.
+        The previous batch must have ended, and no item may appear twice. `recall` can later withdraw the
+        items that have not started; `on_recalled` then receives the number of withdrawn items.
         """
         self._batch, self._on_recalled = deque(batch), on_recalled
         self._output.begin_batch([each.tags for each in batch])

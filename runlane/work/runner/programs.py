@@ -12,7 +12,7 @@ from runlane_sdk.handlers import find_handlers
 
 
 def built_in_program() -> Program:
-    """Return the `Program` (modules and work kinds) of the built-in handlers, without starting a process."""
+    """Return the module names of Runlane's built-in handlers, and the kinds of work item that they handle."""
     handlers = find_handlers(registry.BUILT_IN_MODULES).values()
     return Program(None, registry.BUILT_IN_MODULES, kinds=tuple(each.kind for each in handlers))
 
@@ -20,9 +20,10 @@ def built_in_program() -> Program:
 async def load_application(
     modules: Sequence[str], directory: Path, python: str, limits: ProcessLimits
 ) -> Program:
-    """Import an application's handler modules in a short-lived process, to learn their kinds of work item.
+    """Find out which kinds of work item an application handles, by importing its modules in a subprocess.
 
-    If `python` is empty, the interpreter is that of `directory/.venv`, or else this process's.
+    `python` is the interpreter to use. If it is empty, `directory/.venv/bin/python` is used if it exists, and
+    otherwise Runlane's own interpreter.
 
     Raises:
         Invalid: The modules cannot be loaded (`kind.application`).

@@ -1,8 +1,8 @@
-"""The watchdog that forks a handler process, and kills it and its descendants if the queue worker exits.
+"""A watchdog process that forks the process in which work item handlers run.
 
-It detects the exit when the worker's pipe to its stdin closes. The watchdog is a separate process, not a
-thread, because a handler can hold the GIL indefinitely. Only on Linux can it find descendants whose parents
-have exited; elsewhere the worker can only kill the process group.
+If the queue worker exits, the watchdog's stdin closes, and it kills the handler process and its descendants.
+A thread could not do this reliably, because a handler can hold the GIL indefinitely. Orphaned descendants can
+be found only on Linux; elsewhere the worker kills just the process group.
 """
 
 import ctypes

@@ -63,10 +63,7 @@ class Channel:
         self._lock = threading.Lock()
 
     def send(self, message: ChildMessage) -> None:
-        """Send a message to the worker.
-
-        Thread-safe. A closed pipe is ignored; the reading thread detects it.
-        """
+        """Send a message to the queue worker, or do nothing if its pipe is closed. Thread-safe."""
         data = frame(message.model_dump_json().encode())
         with self._lock, suppress(ConnectionError):
             self._writer.write(data)
@@ -85,20 +82,24 @@ class Channel:
         return message
 
     def take_ticket(self) -> bool:
-        """Try to reserve the next work item of the batch. Return False if the worker has withdrawn it."""
+        """Return whether this process may start the next work item in its batch.
+
+        The queue worker puts one byte (a ticket) in a pipe for each waiting item, and removes bytes to take
+        items back. This method tries to read one byte.
+        """
         try:
             return bool(os.read(self._tickets_fd, 1))
         except BlockingIOError:
             return False
 
     def mark_next_attempt(self) -> None:
-        """Write a marker that makes the worker log this process's further output under the next item."""
+        """Print a marker that tells the queue worker that further output belongs to the next work item."""
         with suppress(OSError):
             os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
 
 
 class Attempt:
-    """One run of a handler. The thread that reads the worker's messages calls `stop` and `resolve`."""
+    """One run of a work item's handler. A second thread calls `stop` and `resolve` for the worker."""
 
     def __init__(self, request: AttemptRequest, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         self.is_stopped = False

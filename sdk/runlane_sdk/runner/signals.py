@@ -29,11 +29,11 @@ def _ignore_signal(_signal: int, _frame: FrameType | None) -> None:
 
 
 def restore_signals_in_forks() -> None:
-    """Make forked children use default signal handling, so that `multiprocessing` can terminate them.
+    """Make processes forked from this one handle SIGTERM, SIGINT and SIGHUP in the default way again.
 
-    Signals are blocked during the fork, so that one that arrives before the defaults are restored is not
-    lost.
+    This process ignores those signals. If its forks did too, `multiprocessing` could not terminate them.
     """
+    # Signals are blocked during the fork, so that none is lost before the defaults are restored.
     forking = threading.local()
 
     def block() -> None:
