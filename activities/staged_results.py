@@ -223,9 +223,9 @@ def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, in
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
         raise ValueError(
-            f"A line of the job's result exceeds {LARGE_LINE_BYTES} bytes and does not have the layout "
-            "required of such long lines: JSON without spaces, with the keys `job`, `attempt` and "
-            "`records` in that order."
+            f"A line of the job's result exceeds {LARGE_LINE_BYTES} bytes and cannot be parsed. "
+            "A line this long must be compact JSON (no spaces) with the keys `job`, `attempt` and "
+            "`records`, in that order."
         )
     return (UUID(head[1].decode()), int(head[2])), LargeList.from_range(body, head.end(), tail.start())
 

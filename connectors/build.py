@@ -82,8 +82,8 @@ def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]
             yield from ((Path(library), library) for library in _libraries(source))
         case _:
             raise ValueError(
-                f"Cannot parse this line of root.txt: {' '.join(words)!r}. Start it with program, file, "
-                "tree or link, followed by the paths."
+                f"Cannot parse this line of root.txt: {' '.join(words)!r}. A line must start with "
+                "'program', 'file', 'tree' or 'link', followed by the paths."
             )
 
 

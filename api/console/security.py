@@ -60,7 +60,8 @@ def require_secure_transport(request: Request) -> None:
         is_loopback = host == "localhost"
     if not (is_loopback or is_https(request)):
         raise Forbidden(
-            f"Signing in at '{host}' requires HTTPS. Use a TLS proxy and set RUNLANE_PUBLIC_URL to its URL.",
+            f"Signing in at '{host}' requires HTTPS. Put Runlane behind a TLS proxy and set "
+            "RUNLANE_PUBLIC_URL to the proxy's URL.",
             code="console.insecure",
         )
 

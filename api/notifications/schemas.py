@@ -62,9 +62,7 @@ class MarkRequest(RequestModel):
                 "both."
             )
         if self.up_to is not None and not self.all:
-            raise ValueError(
-                "`up_to` limits which notifications `all` selects. Set `all` to true, or leave out `up_to`."
-            )
+            raise ValueError("`up_to` can be used only with `all`. Set `all` to true, or leave out `up_to`.")
         return self
 
 

@@ -224,8 +224,8 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:
         raise Defect(
-            f"The audit entry for '{subject}' has no workspace, but an event needs one. Use record_audit(), "
-            "which writes a platform-wide entry to every workspace."
+            f"Cannot build an event for the audit entry '{subject}', because the entry has no workspace. "
+            "Use record_audit() to write the entry to every workspace."
         )
     ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
     fields: dict[str, Any]

@@ -62,8 +62,8 @@ async def _probe(conn: Connection, channel: str) -> None:
     await conn.execute(f'LISTEN "{channel}"')
     if is_read_only(conn):
         raise ConnectionResetError(
-            f"The connection listening on channel '{channel}' is read-only, so it cannot receive PostgreSQL "
-            "notifications."
+            f"Cannot receive PostgreSQL notifications on channel '{channel}', because the database "
+            "connection is read-only."
         )
 
 

@@ -83,7 +83,8 @@ async def install(env: Mapping[str, str], report: Report) -> None:
     installer, folder = find_installer(env), prefix(env)
     if installer is None:
         raise StackError(
-            "Neither micromamba nor conda is on PATH. Install one to get the servers from conda-forge."
+            "Neither micromamba nor conda is on PATH. Install one of them so that Runlane can download "
+            "PostgreSQL and its other servers from conda-forge."
         )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)

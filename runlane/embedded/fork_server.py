@@ -124,8 +124,8 @@ class ForkServer:
             # A process that fails before it answers is reported by its exit code, which is at most 1.
             if not reply or (pid := _INTEGER.unpack(reply)[0]) <= 1:
                 raise ChildProcessError(
-                    "A Runlane process failed to start: it could not be forked from the preloaded Python "
-                    "interpreter, or it exited immediately."
+                    "A Runlane process failed to start. Either the fork failed or the new process exited "
+                    "immediately."
                 )
             channel.setblocking(False)
             return ForkedProcess(pid, channel.dup())

@@ -178,8 +178,9 @@ class PostgresServer(EmbeddedServer):
         major = int((self.data / "PG_VERSION").read_text())
         if major != self.binary.version[0]:
             raise StackError(
-                f"{self.data} is a PostgreSQL {major} cluster, but {self.binary.path} is {self.binary}. "
-                "Upgrade the cluster with pg_upgrade, or use a new state folder."
+                f"The data in {self.data} was created by PostgreSQL {major} and cannot be used with "
+                f"{self.binary} at {self.binary.path}. Upgrade the data with pg_upgrade, or use a new "
+                "state folder."
             )
 
 

@@ -59,8 +59,10 @@ def unprivileged_identity(program: Path, folder: Path) -> RunAs:
     unshare = shutil.which("unshare")
     if unshare is None:
         raise StackError(
-            f"{program} must not run as root and cannot run as {UNPRIVILEGED_USER} ({user_error}). "
-            "Install `unshare`, or run Runlane as an ordinary user."
+            f"PostgreSQL ({program}) refuses to run as root. "
+            f"Running it as the user '{UNPRIVILEGED_USER}' failed ({user_error}). "
+            "Run Runlane as an ordinary user, or install `unshare` so that PostgreSQL can run in a user "
+            "namespace."
         )
     # Map to a real account, because PostgreSQL looks up its own user ID.
     mapping = (f"--map-user={account.pw_uid}", f"--map-group={account.pw_gid}")

@@ -120,8 +120,8 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
                 binary = binaries.inspect(server, previous.path, source)
             except StackError as error:
                 raise StackError(
-                    f"The data in {folder / server} needs {previous}, the server that wrote it. "
-                    f"{error.detail} {remedy}"
+                    f"The data in {folder / server} was written by {previous}, but that executable can no "
+                    f"longer be used. {error.detail} {remedy}"
                 ) from error
         elif source is Source.CONDA_FORGE:
             binary = binaries.from_conda(server, env)
@@ -159,7 +159,9 @@ def _existing_source(folder: Path, server: str) -> Source | None:
 def _requested_source(env: Mapping[str, str]) -> Source | None:
     value = env.get(SOURCE_VARIABLE) or AUTO
     if value not in {AUTO, Source.CONDA_FORGE, Source.WHEELS}:
-        raise StackError(f"{SOURCE_VARIABLE} is {value!r}. Use auto, conda-forge or wheels.")
+        raise StackError(
+            f"{SOURCE_VARIABLE} has the invalid value {value!r}. Use auto, conda-forge or wheels."
+        )
     return None if value == AUTO else Source(value)
 
 

@@ -61,7 +61,8 @@ def is_external(server: str, env: Mapping[str, str]) -> bool:
     missing = [name for name in variables if not env.get(name)]
     if missing and len(missing) < len(variables):
         raise StackError(
-            f"Incomplete {server} settings. Set {', '.join(missing)} or unset all of {', '.join(variables)}."
+            f"The settings for an external {server} server are incomplete. Set {', '.join(missing)}. "
+            f"To use the embedded server instead, unset all of {', '.join(variables)}."
         )
     return not missing
 

@@ -74,8 +74,8 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}
     if mismatched := persisted ^ AUDIT_ACTIONS:
         raise UnknownEvent(
-            "An event type must be listed in AUDIT_ACTIONS if and only if its policy sets `persist`. These "
-            f"break that rule: {', '.join(sorted(mismatched))}."
+            "AUDIT_ACTIONS must list exactly the event types whose policy sets `persist`. Add or remove "
+            f"these types: {', '.join(sorted(mismatched))}."
         )
     return MappingProxyType(leaves)
 

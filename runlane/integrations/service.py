@@ -232,7 +232,7 @@ def check_event_filter(kind: IntegrationKind, events: Sequence[str]) -> None:
     """Raise `Invalid` if an entry in an integration's event filter, such as `job.*`, can never match."""
     if errors := find_filter_errors(kind, events):
         raise Invalid(
-            "The integration's event filter has entries that match no event type. "
+            "Some entries in the integration's event filter do not match any event type. "
             "Correct the listed entries.",
             code="integration.events",
             fields=errors,

@@ -107,8 +107,8 @@ async def _run(name: str) -> list[dict[str, object]]:
             ) from error
         except TimeoutError as error:
             raise CommandError(
-                f"Timed out waiting for maintenance task {name!r} to start. It may still be running from an "
-                "earlier start; check with `runlane sweep list`.",
+                f"Timed out waiting for maintenance task {name!r} to start. Its previous run may still be "
+                "in progress. Check with `runlane sweep list`.",
                 ExitCode.TIMED_OUT,
             ) from error
         except RPCError as error:

@@ -296,8 +296,8 @@ def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, obj
         return [{**options, "kind": kind_or_file, "payload": _parse_json(payload or "{}", "--payload")}]
     if payload is not None or options:
         raise CommandError(
-            "Options that describe a work item cannot be combined with @FILE. Set them for each item in "
-            "the file.",
+            "@FILE cannot be combined with options that describe a single work item, such as --payload. "
+            "Set them for each item in the file instead.",
             ExitCode.USAGE,
         )
     try:

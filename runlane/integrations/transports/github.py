@@ -86,8 +86,8 @@ class GithubTracker:
         # GitHub drops labels that the token may not set, and later events would not find the issue.
         if finding.marker not in {label.name for label in issue.labels}:
             raise DeliveryRejected(
-                "GitHub created the issue without the label that Runlane needs to find the issue again. Use "
-                "a token that can set labels."
+                "GitHub created the issue but did not add Runlane's tracking label, so Runlane cannot update "
+                "the issue later. Use a token that can set labels."
             )
         return _ticket(issue, is_new=True)
 

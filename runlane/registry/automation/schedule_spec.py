@@ -210,7 +210,7 @@ def _parse_field(
         if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
             raise ValueError(
                 f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}. "
-                "Ranges must ascend, and a step must be at least 1."
+                "A range must go from low to high, and a step must be at least 1."
             )
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))

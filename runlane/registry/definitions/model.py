@@ -245,8 +245,7 @@ class Definition:
         }
         if unknown:
             raise Invalid(
-                "`config` sets options for steps that are not in the scan definition. "
-                "Correct the listed fields.",
+                "`config` refers to steps that are not in the scan definition. Correct the listed fields.",
                 code="definition.invalid",
                 fields=unknown,
             )
