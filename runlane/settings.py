@@ -482,8 +482,9 @@ class Settings(BaseSettings):
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(config.cert_file, config.key_file, "")
             except OSError as error:
                 raise ValueError(
-                    "RUNLANE_TEMPORAL_TLS_CERT_FILE and RUNLANE_TEMPORAL_TLS_KEY_FILE must be the paths of a "
-                    f"PEM certificate and of its unencrypted key ({error.strerror})."
+                    f"Cannot load the client certificate for Temporal: {error.strerror}. Set "
+                    "RUNLANE_TEMPORAL_TLS_CERT_FILE to a PEM certificate file and "
+                    "RUNLANE_TEMPORAL_TLS_KEY_FILE to its unencrypted key file."
                 ) from None
         return self
 

@@ -183,8 +183,8 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
     for subject, product in sorted(missing):
         if (subjects[subject], product) in in_effect:
             raise MalformedDocument(
-                f"The updated advisory for {subject} lists affected versions of {product} that cannot be "
-                "read. Correct them, or delete the earlier version of the document first."
+                f"The updated advisory for {subject} lists the affected versions of {product} in a format "
+                "that cannot be parsed. Correct the version range, or delete the earlier document first."
             )
 
 

@@ -68,8 +68,8 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
     source = await get_source(session, source_ref)
     if source.doc_id is None:
         raise Conflict(
-            f"No content is stored for {source.uri}. Wait if its download is pending. Otherwise, add it "
-            "again with `runlane knowledge add`.",
+            f"No content is stored for {source.uri}. If its download is still pending, try again later. "
+            "Otherwise, add it again with `runlane knowledge add`.",
             code="knowledge.no_document",
         )
     return await session.get(

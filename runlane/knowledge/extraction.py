@@ -324,12 +324,12 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
 def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:
     if not found.subject:
         raise ValueError(
-            "the nearby text names either no advisory ID (such as a CVE ID) or several, so it is unclear "
-            "which vulnerability this value describes"
+            "it is unclear which vulnerability this value describes, because the nearby text does not name "
+            "exactly one advisory ID (such as a CVE ID)"
         )
     if not _SUBJECT.fullmatch(found.subject.upper()):
         raise ValueError(
-            f"{found.subject[:80]!r} is not a valid ID for an advisory or other topic, such as CVE-2024-7347"
+            f"{found.subject[:80]!r} is not a valid identifier. Use an advisory ID such as CVE-2024-7347"
         )
     if found.method is ExtractionMethod.READER:
         is_cited = readers.resolve_pointer(entries, found.locator) is not None

@@ -209,8 +209,8 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
         problem = f"{name} is already an alias of {bound_to}. Remove that alias first"
     elif kind == "product" and (name in session.pack.aliases or target not in session.pack.products):
         problem = (
-            f"the knowledge pack must list {target!r} as a product, and must not define the name {name!r} "
-            "itself"
+            f"the extraction rules (knowledge pack) must list {target!r} as a product and must not define "
+            f"the name {name!r}"
         )
     if problem:
         raise Invalid(

@@ -63,8 +63,8 @@ async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> 
         return f"AXFR of {zone} is accepted by {', '.join(accepting)}."
     if not transfers:
         raise DnsLookupError(
-            f"Zone transfers were not checked, because no name server of {zone} may be contacted. "
-            "Check the exclusions and the allowed networks."
+            "Zone transfers were not checked, because the scan is not allowed to contact any name server "
+            f"of {zone}. Check the exclusions and the allowed networks."
         )
     if silent := [server for server, copy in transfers.items() if not copy.is_refused]:
         raise DnsLookupError(f"The zone transfer check got no usable response from {', '.join(silent)}.")

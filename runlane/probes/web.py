@@ -90,7 +90,7 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
     try:
         return [parse_url(text) for text in texts]
     except MalformedUrl as error:
-        raise BadInput(f"target.url: {error}") from error
+        raise BadInput(f"The job's target.url is invalid. {error}") from error
 
 
 def web_result(

@@ -209,7 +209,8 @@ class WorkerApi:
                         yield _parse_object(line)
         except _TRANSPORT_ERRORS as error:
             raise Unavailable(
-                f"The stream on which this worker receives commands from the API failed: {_describe(error)}"
+                "This worker cannot receive commands from the API, because the connection failed: "
+                f"{_describe(error)}"
             ) from error
 
     async def _post(self, path: str, body: Mapping[str, object]) -> Response:

@@ -76,7 +76,7 @@ def parse_digests(text: str) -> frozenset[str]:
             lines = Path(text[1:]).read_text(encoding="utf-8").splitlines()
         except OSError as error:
             raise Invalid(
-                f"Cannot read the file of image digests that RUNLANE_CONTAINER_ALLOWED_IMAGES names: {error}"
+                f"Cannot read the file specified in RUNLANE_CONTAINER_ALLOWED_IMAGES: {error}"
             ) from error
         text = " ".join(line.split("#")[0] for line in lines)
     digests = text.replace(",", " ").split()

@@ -121,7 +121,9 @@ def read_denied(value: object) -> Sequence[str]:
     if value is None:
         return ()
     if not isinstance(value, list) or not all(isinstance(text, str) for text in value):
-        raise ValueError("Use a list of strings, each a host, network or port to exclude from scanning")
+        raise ValueError(
+            "Use a list of strings that name the hosts, networks or ports to exclude from scanning"
+        )
     parse_denied(tuple(value))
     return value
 

@@ -292,7 +292,8 @@ def _parse_ndjson_line(line: str) -> tuple[str, list[str]]:
         or set(entry) - {"value", "tags"}
     ):
         raise Invalid(
-            'The line must be a JSON object with the target in "value", optional "tags" and no other keys.',
+            "The line must be a JSON object with the target as a string in the key 'value'. The only other "
+            "key allowed is 'tags'.",
             code="targets.line",
         )
     tags = entry.get("tags", [])

@@ -134,8 +134,8 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     share, max_runs = policy.shared_slot_share, policy.max_open_runs
     if share is not None and not 0 < share <= 1:
         raise Invalid(
-            "The workspace's fraction of the shared workers' capacity must be above 0 and at most 1, not "
-            f"{share}.",
+            "The fraction of shared worker capacity that a workspace may use must be above 0 and at most 1, "
+            f"not {share}.",
             code="workspace.share",
         )
     if max_runs is not None and max_runs < 1:

@@ -71,8 +71,8 @@ class Codec(Generic[ArgsT]):
         data = self._adapter.dump_json((value,), warnings="error", by_alias=True)[1:-1]
         if len(data) > MAX_TRANSFER_BYTES:
             raise ValueError(
-                f"A value passed between a task and the queue worker has {len(data)} bytes as JSON; the "
-                f"limit is {MAX_TRANSFER_BYTES}."
+                f"A value is too large to pass between the task and the queue worker. It has {len(data)} "
+                f"bytes as JSON; the limit is {MAX_TRANSFER_BYTES}."
             )
         return data.decode()
 

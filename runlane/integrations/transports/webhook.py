@@ -34,7 +34,10 @@ class WebhookConfig(TransportConfig):
 
 def _header_name(secret: str) -> str:
     if not _HEADER.fullmatch(secret):
-        raise ValueError("Name webhook secrets 'header.<name>', such as 'header.X-Api-Key'.")
+        raise ValueError(
+            "The name of a webhook secret must be 'header.' followed by an HTTP header name, such as "
+            "'header.X-Api-Key'."
+        )
     name = secret.removeprefix(HEADER_PREFIX).lower()
     if name in _DENIED or name.startswith(_DENIED_PREFIXES):
         raise ValueError(f"The header '{name}' is reserved and cannot be set.")

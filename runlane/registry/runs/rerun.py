@@ -290,8 +290,8 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
         )
     if failed["is_remerged"]:
         raise Conflict(
-            f"Merging the result of job '{job_id}' into the inventory has already been retried, as a new "
-            "job. Check that job instead.",
+            f"Job '{job_id}' has already been retried: a new job was created to merge its result into the "
+            "inventory. Check the new job instead.",
             code="job.remerged",
         )
     # The lock stops a sweep from deleting the result before the new attempt references it.

@@ -207,7 +207,7 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
     except (MalformedRecord, MalformedHost) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
-        raise BadTarget(f"target.url must be on host {host}, which the job scans, not on {url.host}.")
+        raise BadTarget(f"The job scans host {host}, but its target.url points to another host, {url.host}.")
     return ToolJob(
         job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls, names
     )

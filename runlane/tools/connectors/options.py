@@ -203,7 +203,10 @@ def expand_arguments(
         elif isinstance(option, FlagOption):
             yield from option.argv if value else ()
         elif value is None:
-            raise BadTarget(f"The connector's arguments use {{{name}}}, but this job has no value for it.")
+            raise BadTarget(
+                f"The connector's command line contains the placeholder {{{name}}}, but this job has no "
+                "value for it."
+            )
         elif str(value).startswith("-"):
             raise BadTarget(
                 f"The value of {{{name}}} must not start with a hyphen, because the connector would read it "

@@ -73,7 +73,7 @@ async def test_an_unreadable_range_or_empty_list_does_not_replace_claims(pipelin
     assert {each.status for each in sources.values()} == {"failed"}
     assert "names no advisory ID" in str(sources.pop("list.json").reason)
     assert all(
-        f"{CVE} lists affected versions of nginx that cannot be read" in str(each.reason)
+        f"{CVE} lists the affected versions of nginx in a format that cannot be parsed" in str(each.reason)
         for each in sources.values()
     )
     assert await pipeline.snapshot() == before

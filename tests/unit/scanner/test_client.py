@@ -230,7 +230,7 @@ class TestResponse:
             assert await anext(messages) == {"hello": 1}
             monkeypatch.setattr("runlane.scanner.client._STREAM_IDLE_TIMEOUT_S", 0.2)
             received.set()
-            with pytest.raises(Unavailable, match="receives commands from the API failed"):
+            with pytest.raises(Unavailable, match="cannot receive commands from the API"):
                 await anext(messages)
 
 
