@@ -20,7 +20,7 @@ def new_backoff() -> Backoff:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether an error means that PostgreSQL or Redis is temporarily unavailable or overloaded."""
+    """Return whether a retry may succeed: true for any Redis error and for temporary PostgreSQL errors."""
     return isinstance(error, RedisError) or errors.is_transient(error)
 
 

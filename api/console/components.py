@@ -1,8 +1,9 @@
 """The building blocks of web console pages, such as tables, links and charts.
 
 Each class is rendered by the macro of the same name in `components.html`. URL paths are relative to the
-console's root. A link or button is not rendered if the user lacks permission to open it. A table cell may
-hold text, a number, a time, None, a cell class such as `Link`, or a list of those.
+console's root. If the user lacks permission to open a path, a link to it is shown as plain text and a button
+is hidden. A table cell may hold text, a number, a time, None, a cell class such as `Link`, or a list of
+those.
 """
 
 from collections.abc import Callable, Mapping, Sequence

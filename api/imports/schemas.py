@@ -27,7 +27,10 @@ class ImportQuery(BaseModel):
 
 
 class ImportStarted(ResponseModel):
-    """The response to uploading a scanner's output file. The file is processed in the background."""
+    """The response to uploading a scanner's output file.
+
+    The file has been validated. Its records are added to the inventory in the background.
+    """
 
     run_id: UUID
     format: ScanFormat | None = Field(description="Null for an empty file.")

@@ -35,7 +35,7 @@ class NetworkPatch(RequestModel):
 
 
 class Network(ResponseModel):
-    """A private network whose hosts can be scanned, defined by a name and address ranges (CIDRs)."""
+    """An internal network: a named set of address ranges (CIDRs) with its own scan workers."""
 
     id: UUID
     name: str

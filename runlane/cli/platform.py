@@ -134,7 +134,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """The values that a local installation reads from its database before it starts its processes.
+    """The result of creating a local installation's default workspace and API keys.
 
     `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered. It is
     used to tell the new worker from an old one.

@@ -70,8 +70,9 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
     """Return the exit code of `runlane scan` for a run's report.
 
-    The code is `RUN_CANCELLED` or `RUN_FAILED` if the scan did not succeed, `CHECK_FAILED` if a finding has
-    one of the `failing_severities`, and otherwise `OK`.
+    The code is `RUN_CANCELLED` if the run was cancelled, and `RUN_FAILED` if its summary has a warning, for
+    example because it failed or reached no host. Otherwise the code is `CHECK_FAILED` if a finding has one of
+    the `failing_severities`, and `OK` if none has.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED

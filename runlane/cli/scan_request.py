@@ -35,7 +35,7 @@ class ScanRequest:
 
     @property
     def destinations(self) -> list[str]:
-        """Everything that the scan will contact: its targets and the DNS resolver's address."""
+        """The targets and any DNS resolver's address. The workspace must be allowed to reach all of them."""
         resolver = self.config.get("*", {}).get("resolver")
         return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
 

@@ -172,9 +172,9 @@ def work_queue(worker: str) -> str:
 
 
 def sweep_schedule_id(sweep: str) -> str:
-    """Return the id of the Temporal schedule that runs a periodic maintenance job (sweep).
+    """Return the id of the Temporal schedule that runs a periodic maintenance task (sweep).
 
-    The ids of the job's workflows start with this id.
+    The ids of the sweep's workflows start with this id.
     """
     return f"sweep/{sweep}"
 

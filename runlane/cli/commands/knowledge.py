@@ -370,13 +370,13 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Approve claims (facts extracted from documents) that are awaiting review or were retracted."""
+    """Approve claims (statements extracted from documents) that are awaiting review or were retracted."""
     _review("accept", claims, reason, as_json)
 
 
 @app.command("retract")
 def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Mark claims (facts extracted from documents) as wrong, so that they are ignored.
+    """Mark claims (statements extracted from documents) as wrong, so that they are ignored.
 
     A claim stays ignored even if a later version of its document repeats it.
     """

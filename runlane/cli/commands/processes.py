@@ -64,7 +64,7 @@ def gateway() -> None:
 
 
 def lanes() -> None:
-    """Run the process that publishes events to Redis and consumes them."""
+    """Run the process that publishes and consumes events, and forwards queued requests to Temporal."""
     from lanes.runner import run_lanes
 
     _run("lanes", run_lanes)

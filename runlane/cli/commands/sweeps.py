@@ -1,4 +1,4 @@
-"""The `runlane sweep` commands, which list and run the periodic maintenance jobs (sweeps).
+"""The `runlane sweep` commands, which list and run the periodic maintenance tasks (sweeps).
 
 They connect to Temporal directly, so they work without an API key.
 """
