@@ -16,7 +16,7 @@ class ProcessDied(StackError):
 
 
 class StackBusy(errors.Conflict):
-    """Another Runlane process is already running a local installation from the same data folder."""
+    """Another Runlane process is already running a local installation from the same state folder."""
 
     default_code: ClassVar[str] = "stack.busy"
 

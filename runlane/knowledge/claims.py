@@ -161,8 +161,8 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
 async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
     """Reject an updated advisory whose affected versions cannot be parsed, if the earlier ones could be.
 
-    Accepting the update would discard the earlier versions, so vulnerable services would look safe. Raises
-    `MalformedDocument`.
+    Accepting the update would discard the earlier range of affected versions, so vulnerable services would
+    look safe. Raises `MalformedDocument`.
     """
     missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
         (each.subject, each.product)

@@ -352,8 +352,8 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
     """Merge the version ranges that the same publisher gives for the same vulnerability and product.
 
-    For example, if one statement says `<1.2` and another says `>=2.0 <2.3`, both are returned with the value
-    `<1.2 | >=2.0 <2.3`.
+    For example, if one statement says `>=1.0 <1.2` and another says `>=2.0 <2.3`, both are returned with the
+    value `>=1.0 <1.2 | >=2.0 <2.3`.
     """
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]

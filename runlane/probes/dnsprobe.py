@@ -181,8 +181,8 @@ class _ZoneScan:
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
         """Try each word as a subdomain, as in `mail.example.com`, and return the names that exist.
 
-        A wildcard DNS record makes every name resolve. Only one name that matches the wildcard is returned,
-        so that the host behind the wildcard is scanned once.
+        A wildcard DNS record makes every name resolve. Names that resolve only because of the wildcard are
+        left out, except for one, so that the host behind the wildcard is still scanned.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

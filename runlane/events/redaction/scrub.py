@@ -303,7 +303,7 @@ class _Scrubber:
         return result
 
     def _add_field(self, result: dict[str, Scrubbed], name: object, value: object, hash_depth: int) -> None:
-        """Add a field to `result` with any secrets masked, unless its name marks it as a credential."""
+        """Add a field to `result` with any secrets masked, or drop it if its name denotes a credential."""
         key = _lookup_key(name if isinstance(name, str) else str(self.visit(name, 0)))
         if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
             path = [field for field in self._parents.values() if field is not None]
