@@ -146,7 +146,7 @@ class BatchExecution:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the batch is healthy: its tools are producing output, or it is waiting for the API."""
+        """Whether the batch is healthy: no tool has been silent too long, or it is waiting for the API."""
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 
     def open_attempts(self) -> list[tuple[str, int]]:

@@ -201,8 +201,8 @@ class ProbeBatch(ToolBatch):
     async def _read_output(self, child: ChildProcess) -> ExitInfo | None:
         """Send the batch's jobs to a scanner process, and handle its output.
 
-        Returns the exit status of the process. Returns None if the batch finishes or is stopped while the
-        process is still running.
+        Returns the exit status of the process. Returns None without waiting for the exit if the batch was
+        already stopped, or as soon as the batch no longer needs the process.
         """
         self._child = child
         self._last_output_at = self._loop.time()

@@ -342,8 +342,8 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
     """Link a single sign-on account to every workspace membership or invitation with its email address.
 
-    Returns the linked memberships by workspace name. Needs the `runlane_system` database role, because the
-    query spans workspaces.
+    The identity provider must have verified `email`. Returns the linked memberships by workspace name. Needs
+    the `runlane_system` database role, because the query spans workspaces.
 
     A membership is skipped if it is already linked to a different account at the same identity provider
     (`issuer`). Someone who takes over an email address therefore does not get its previous owner's access.

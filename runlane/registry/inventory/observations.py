@@ -149,7 +149,7 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Count a scan record as a duplicate if `job` has already reported a record with the same `key`."""
+        """Remember a scan record's `key`, and count a duplicate if `job` has reported that key before."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1

@@ -43,9 +43,10 @@ def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str
 
 
 def _containing_values(host: str) -> Iterator[str]:
-    """Yield a host and every domain or CIDR range that contains it, most specific first.
+    """Yield a host and the domains or CIDR ranges that contain it, most specific first.
 
-    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains are left out.
+    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains and ranges of
+    more than `MAX_NETWORK_ADDRESSES` addresses are left out, because they cannot be targets.
     """
     yield host
     if (address := parse_address(host)) is not None:

@@ -24,7 +24,7 @@ GIB: Final = 1024**3
 
 @dataclass(frozen=True, slots=True)
 class ToolJob:
-    """A job's validated target, which is safe to pass to a program."""
+    """The host, port or URL that a job scans, validated so that it is safe to pass to an external program."""
 
     job_id: str
     host: str
@@ -47,7 +47,7 @@ class ToolJob:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """The host, port or URL that a job scans, validated so that it is safe to pass to an external program."""
+    """The command line and input with which to start a scan program."""
 
     argv: tuple[str, ...]
     stdin: bytes = b""
