@@ -1,6 +1,7 @@
 """Work queue loads, enqueued over HTTP and processed by a worker with default settings."""
 
 import asyncio
+import gc
 import statistics
 import time
 from dataclasses import dataclass
@@ -118,7 +119,11 @@ class LoadGenerator:
             (item_id,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
             return item_id
 
-        ids = await asyncio.gather(*map(enqueue_one, range(items)))
+        gc.disable()  # A full collection pauses this client for 200 ms or more, which would count as latency.
+        try:
+            ids = await asyncio.gather(*map(enqueue_one, range(items)))
+        finally:
+            gc.enable()
         await self._wait_until_idle()
         waits: list[float] = await self.pool.fetchval(_WAITS, ids)
         return waits
