@@ -5,7 +5,7 @@
     async def create_group(access: WriteTargets, body: ...) -> ...:
 
 The event is written in the request's transaction, so the request fails if the event cannot be written.
-Source: Event bridge, Publishing.
+Source: event bridge specification, "Publishing".
 """
 
 import inspect

@@ -39,7 +39,10 @@ from runlane.telemetry import health
 log = structlog.get_logger(__name__)
 
 MAX_ATTEMPTS: Final = 5
-"""Failed or crashed attempts until an event is dead-lettered. Source: Event bridge, Delivery guarantees."""
+"""Failed or crashed attempts until an event is dead-lettered.
+
+Source: event bridge specification, "Delivery guarantees".
+"""
 
 BATCH_SIZE: Final = 200
 """Entries per iteration of an unordered lane."""

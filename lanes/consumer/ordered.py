@@ -4,7 +4,7 @@ A failing event blocks all later ones until it succeeds or is moved to the dead-
 saves the sequence number of the last event that it handled, and ignores any event up to that number as a
 duplicate.
 
-Source: Event bridge, Delivery guarantees, Ordering.
+Source: event bridge specification, "Delivery guarantees: Ordering".
 """
 
 from collections.abc import Sequence

@@ -14,7 +14,7 @@ class Sink(Protocol):
     consumer's transaction. A handler must not commit that transaction. It must not modify an event either,
     because other consumers may receive the same object.
 
-    Source: Event bridge, Lanes.
+    Source: event bridge specification, "Lanes".
     """
 
     lane: Lane

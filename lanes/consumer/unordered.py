@@ -3,7 +3,7 @@
 Events can therefore finish out of order. To detect duplicates, the consumer records the id of each handled
 event in the table `lane_inbox`.
 
-Source: Event bridge, Delivery guarantees, Retry.
+Source: event bridge specification, "Delivery guarantees: Retry".
 """
 
 import asyncio
@@ -26,7 +26,10 @@ from runlane.events import BusEvent
 log = structlog.get_logger(__name__)
 
 RETRY_DELAY: Final = timedelta(seconds=30)
-"""How long a failed entry stays pending before a retry. Source: Event bridge, Delivery guarantees."""
+"""How long a failed entry stays pending before a retry.
+
+Source: event bridge specification, "Delivery guarantees".
+"""
 
 RETRY_POLL_INTERVAL: Final = timedelta(seconds=5)
 

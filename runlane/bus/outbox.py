@@ -7,7 +7,7 @@ sequence number (`bus_seq`) and publishes it. The numbers have no gaps.
 One row of the table `outbox_batches` holds several events that were inserted together. The view `outbox`
 shows one row per event.
 
-Source: Event bridge, Publishing.
+Source: event bridge specification, "Publishing".
 """
 
 import asyncio

@@ -33,7 +33,7 @@ from runlane_sdk.tls import ca_file
 log = structlog.get_logger(__name__)
 
 RETENTION: Final = timedelta(days=7)
-"""Lifetime of the stream after its last write. Source: Event bridge, Delivery guarantees."""
+"""Lifetime of the stream after its last write. Source: event bridge specification, "Delivery guarantees"."""
 
 _RETENTION_MS: Final = int(RETENTION.total_seconds() * 1000)
 
@@ -543,7 +543,7 @@ class LaneReader:
     async def ensure_group(self) -> None:
         """Create the Redis consumer group at the start of the stream, unless it exists.
 
-        Source: Event bridge, Delivery guarantees.
+        Source: event bridge specification, "Delivery guarantees".
         """
         try:
             await self._redis.xgroup_create(names.EVENT_STREAM, self._lane, id="0", mkstream=True)

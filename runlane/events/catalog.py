@@ -2,7 +2,7 @@
 
 Names are `<domain>.<action>` or `<domain>.<part>.<action>`, in lowercase and past tense. The branches are
 defined in `runlane.events.leaves`.
-Source: Event bridge, The contract.
+Source: event bridge specification, "The contract".
 """
 
 from collections.abc import Iterator, Mapping

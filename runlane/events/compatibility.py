@@ -1,7 +1,7 @@
 """Detection of payload changes that would break consumers.
 
 Removing an event or field, changing a field's type and making a field required are breaking changes. Adding
-an event or an optional field is not. Source: Event bridge, The contract.
+an event or an optional field is not. Source: event bridge specification, "The contract".
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -2,7 +2,7 @@
 
 Only explicitly listed fields are included, so that new internal metadata cannot leak to external systems.
 
-Source: Event bridge, What leaves the platform.
+Source: event bridge specification, "What leaves the platform".
 """
 
 from typing import Final

@@ -49,7 +49,7 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
 }
 """The event domains (first segment of the type) that each lane reads, or None for all of them.
-Source: Event bridge, Lanes.
+Source: event bridge specification, "Lanes".
 """
 
 
@@ -107,4 +107,4 @@ AUDIT_ACTIONS: Final = frozenset(
         "workspace.updated",
     )
 )
-"""The 45 audit actions (ADR 0017). Source: Event bridge, Domains in the catalog."""
+"""The 45 audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""

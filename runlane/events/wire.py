@@ -4,7 +4,7 @@ An entry has one field per CloudEvents 1.0 attribute, plus `data` as compact JSO
 validates events when they are published. Decoding does not use the SDK, because hand-written code is ten
 times faster. A property test checks that this code agrees with the SDK.
 
-Source: Event bridge, The contract.
+Source: event bridge specification, "The contract".
 """
 
 import re

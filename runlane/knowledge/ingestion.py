@@ -202,8 +202,8 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
         raise not_found(
             "node",
             node_id,
-            "Facts cannot be extracted from this section of the document, because extraction plan "
-            f"{artifact.id} does not list it.",
+            f"Plan {artifact.id}, which lists the document sections to read, does not include this node. "
+            "Check the work item's `plan_id` and `doc_node_id`.",
         )
     node = await session.get(nodes, Node, "node", node_id)
     bundle = await session.find_artifact(ArtifactType.BUNDLE, f"{artifact.id}/{node_id}")

@@ -216,8 +216,8 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
         Invalid: `key.name` if the name is reserved; `key.unknown_scope`; `key.network` if a key for an
             internal network has no workspace or has scopes other than `worker:join`.
         NotFound: `network.not_found`.
-        Conflict: `key.too_many_recipients` if the workspace would have too many differently named keys that
-            receive notifications.
+        Conflict: `key.too_many_recipients` if the workspace has too many notification recipients. Each key
+            name that may read notifications counts as one recipient.
     """
     scopes = check_scopes(key.scopes, "key")
     if key.name.startswith(reserved := names.member_subject("")):  # It would share a member's inbox.

@@ -1,4 +1,4 @@
 """The definitions of all event types, with one module per subject area.
 
-Source: Event bridge, Domains in the catalog.
+Source: event bridge specification, "Domains in the catalog".
 """

@@ -8,7 +8,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 from runlane.events.redaction.scrub import scrub_text
 
 EVENT_SCHEMA_VERSION: Final = 1
-"""Increased only for breaking changes to a payload. Source: Event bridge, The contract."""
+"""Increased only for breaking changes to a payload. Source: event bridge specification, "The contract"."""
 
 MAX_TEXT_LENGTH: Final = 4096
 MAX_ERROR_LENGTH: Final = 2000

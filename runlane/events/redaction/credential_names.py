@@ -3,7 +3,7 @@
 Names are split into words, so `tokenizer` does not match `token`. A name such as `apiKeyId` or
 `passwordChangedAt` only describes a credential, as its last word shows, so such a field is not redacted.
 
-Source: Event bridge, Redaction happens at the producer.
+Source: event bridge specification, "Redaction happens at the producer".
 """
 
 import re

@@ -1,7 +1,9 @@
 """Masking of credentials embedded in text, recognized by their format or their context.
 
 The surrounding text stays readable. Every string of every event passes through here, so cheap checks come
-first and all patterns run in linear time. Source: Event bridge, Redaction happens at the producer.
+first and all patterns run in linear time.
+
+Source: event bridge specification, "Redaction happens at the producer".
 """
 
 import re

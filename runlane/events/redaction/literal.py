@@ -4,7 +4,7 @@ A field counts as a credential if its name contains a word such as `token` anywh
 characters without a delimiter are masked, even a hash. Only Runlane's own ids are exempt. These rules follow
 the wording of the specification literally.
 
-Source: Event bridge, Redaction happens at the producer.
+Source: event bridge specification, "Redaction happens at the producer".
 """
 
 import re

@@ -4,7 +4,7 @@ A field with a name such as `password` is dropped. A credential inside a value i
 default, names are matched by whole words and hashes are kept. Strict mode adds the broader rules of the
 `literal` module.
 
-Source: Event bridge, Redaction happens at the producer.
+Source: event bridge specification, "Redaction happens at the producer".
 """
 
 import re

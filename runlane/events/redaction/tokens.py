@@ -1,7 +1,8 @@
 """Heuristics that distinguish long random tokens from hashes, paths and identifiers.
 
-A hexadecimal secret looks exactly like a hash, so the two are told apart by the surrounding text. Source:
-Event bridge, Redaction happens at the producer.
+A hexadecimal secret looks exactly like a hash, so the two are told apart by the surrounding text.
+
+Source: event bridge specification, "Redaction happens at the producer".
 """
 
 import re

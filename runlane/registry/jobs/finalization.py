@@ -41,7 +41,7 @@ from runlane.registry.lifecycle.states import (
 from runlane.tools.outcomes import JobReason, parse_reason
 
 MAX_MERGE_FAILURES: Final = 3
-"""Failed merges after which a job fails. Source: Job registry, Results (three attempts)."""
+"""Failed merges after which a job fails. Source: job registry specification, "Results" (three attempts)."""
 
 MAX_PARTIAL_CHARS: Final = 16_384
 
