@@ -157,7 +157,10 @@ class DeliveryActivities:
     async def _attempt_in_trace(
         self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
     ) -> DeliveryAttempt:
-        """Try once to send a message, and add a span to the trace of the event that the message reports."""
+        """Try once to send a message, and record the attempt as a tracing span.
+
+        The message reports an event. The span is added to that event's trace.
+        """
         attributes: tracing.Attributes = {
             "runlane.integration_id": str(batch.ref.integration_id),
             "runlane.event_id": str(delivery.event_id),

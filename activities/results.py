@@ -195,10 +195,11 @@ def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the job batches in which a job was cancelled or got its result at the last moment.
+    """Return the ids of the job batches that changed while this activity was reading them.
 
-    `attempts` were read without a lock, and `locked` are those that were still unchanged when they were
-    locked later. This looks for attempts that had no result in `attempts` and are missing from `locked`.
+    A batch has changed if one of its jobs had no result when it was read, and has since been cancelled or
+    received a result. `attempts` were read without a lock. `locked` is the subset that was still unchanged
+    when the locks were taken.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}

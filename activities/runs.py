@@ -169,10 +169,10 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Reload a scan run's state from the database. The workflow calls this when signaled of a change.
+        """Reload a scan run's state from the database. The workflow calls this after a change signal.
 
-        A flag in the database prevents further signals until the workflow has reloaded. This call clears the
-        flag, so the next change sends a new signal.
+        While the workflow has not yet reloaded, a flag in the database suppresses further signals. This call
+        clears the flag, so the next change sends a new signal.
         """
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))

@@ -72,8 +72,8 @@ class LargeList:
 class LargeRecords(LazyRecords):
     """The valid scan records in a large JSON list. To save memory, each iteration parses them again.
 
-    `len` and `count` also have to parse the whole list, unless a complete iteration has already counted the
-    records.
+    `len` and `count` reuse the counts from a complete iteration. If there has been none, they parse the whole
+    list.
     """
 
     def __init__(self, category: Category, values: LargeList) -> None:

@@ -195,7 +195,11 @@ class SweepActivities:
         return SweepPartResult(nudged, nudged)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
-        """Reschedule jobs and queued calls to Temporal that are due far in the future after a clock jump."""
+        """Repair due times that a clock jump left far in the future.
+
+        This covers scan jobs, and the requests to Temporal that are queued in the database. They become due
+        now.
+        """
         async with self._pool.acquire() as conn, conn.transaction():
             count = await recovery.reschedule_commands(conn, PAGE_SIZE)
         result = await self._process_pages(recovery.find_far_future_runs, recovery.reschedule_jobs, cursor)
@@ -250,7 +254,7 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Record the outcomes of job batches whose workflow is gone, then notify their scan runs."""
+        """Record the job outcomes of batches that no workflow is waiting for. Then signal their runs."""
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]

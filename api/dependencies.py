@@ -77,7 +77,7 @@ def get_resources(request: Request) -> Resources:
 
 
 def require_workspace(principal: Principal, scope: Scope) -> UUID:
-    """Check that the caller's API key has the permission `scope`, and return the id of its workspace.
+    """Check that the caller's API key has the permission `scope`, and return the key's workspace id.
 
     Raises:
         Forbidden: `key.scope`, if the key lacks the scope or belongs to no workspace.

@@ -31,7 +31,7 @@ class RateLimiter:
         self._buckets: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
 
     def consume(self, caller: Hashable) -> None:
-        """Count one request, or raise `RateLimited`. Rejected requests do not extend the wait."""
+        """Count one request, or raise `RateLimited`. A rejected request does not count against the limit."""
         if not (limit := self._per_minute):
             return
         now = self._clock()

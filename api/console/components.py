@@ -1,9 +1,9 @@
 """The building blocks of web console pages, such as tables, links and charts.
 
 Each class is rendered by the macro of the same name in `components.html`. URL paths are relative to the
-console's root. If the user lacks permission to open a path, a link to it is shown as plain text and a button
-is hidden. A table cell may hold text, a number, a time, None, a cell class such as `Link`, or a list of
-those.
+console's root. If the user lacks permission to open a path, links to that path are shown as plain text and
+buttons for it are hidden. A table cell may hold text, a number, a time, None, an instance of a cell class
+such as `Link`, or a list of those.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -113,7 +113,7 @@ class Table(Block):
 class Filters(Block):
     """The filter controls of a list page: one for each query parameter in `names`.
 
-    If the URL sets any other filter, that filter is shown as a removable label.
+    If the URL sets a filter that is not in `names`, that filter is shown as a removable label.
     """
 
     model: type[BaseModel]
@@ -235,7 +235,8 @@ class View:
 def id_link(collection: str, resource_id: object) -> Link | None:
     """Build a link to a resource's page, or return None if `resource_id` is empty.
 
-    The link text is the last 8 characters of the id. The first characters encode a time, so they look alike.
+    The link text is the last 8 characters of the id. Ids start with a timestamp, so their first characters
+    would not tell them apart.
     """
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
 

@@ -57,7 +57,8 @@ class Context:
     def query(self, model: type[ModelT]) -> ModelT:
         """Parse the query parameters into `model`.
 
-        A page that accepts query parameters must call this. Otherwise a request that has any is rejected.
+        A page that accepts query parameters must call this. If a page does not call it, requests to that page
+        are rejected when they have query parameters.
         """
         self.is_query_parsed = True
         return parse(model, self.values)

@@ -52,7 +52,7 @@ class SecurityHeadersMiddleware:
 
 
 def require_secure_transport(request: Request) -> None:
-    """Require HTTPS, except for local (loopback) requests. Raises the error `console.insecure` otherwise."""
+    """Raise `Forbidden` (`console.insecure`) unless the request uses HTTPS or its URL has a loopback host."""
     host = request.url.hostname or ""
     try:
         is_loopback = ip_address(host).is_loopback
@@ -93,7 +93,7 @@ def require_same_origin(request: Request) -> None:
 
 
 def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_COOKIE) -> None:
-    """Raise `Forbidden` (`console.csrf`) unless the submitted CSRF token was derived from this cookie."""
+    """Raise `Forbidden` (`console.csrf`) unless `submitted` is the CSRF token for the named cookie."""
     value = get_cookie(request, cookie)
     if not value or not hmac.compare_digest(submitted.encode(), csrf_token(request, value).encode()):
         raise Forbidden(

@@ -121,7 +121,10 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
 
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete the records of events that a consumer failed to handle (dead letters), also from Redis."""
+    """Delete dead letters, which are the records of events that a consumer failed to handle.
+
+    Their copies in Redis are deleted too.
+    """
     audit = access.audit_context(body.reason)
     count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(count=count)
@@ -129,9 +132,10 @@ async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntry]:
-    """List the newest event stream entries whose workspace is missing or whose event type is unknown.
+    """List the newest malformed entries of the event stream.
 
-    Requires a platform-wide API key.
+    For example, such an entry names no workspace or has an unknown event type. Requires a platform-wide API
+    key.
     """
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
@@ -139,9 +143,10 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
 
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete the event stream entries whose workspace is missing or whose event type is unknown.
+    """Delete the records of malformed event stream entries that match a filter.
 
-    Requires a platform-wide API key.
+    For example, such an entry names no workspace or has an unknown event type. Requires a platform-wide API
+    key.
     """
     audit = access.audit_context(body.reason)
     return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -81,7 +81,7 @@ class DeadLetter(DeadLetterSummary):
 
 
 class UnroutableEntry(ResponseModel):
-    """An entry of the event stream that cannot be handled: its workspace is missing or its type unknown."""
+    """A malformed event stream entry, such as one that names no workspace or has an unknown event type."""
 
     id: UUID
     lane: str = Field(description="The first lane that read the entry.")

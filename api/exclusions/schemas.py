@@ -53,9 +53,10 @@ class Exclusion(ResponseModel):
 
 
 class CreatedExclusion(Exclusion):
-    """The response to excluding something from scans, with the number of jobs skipped or cancelled.
+    """The response to a request to create a scan exclusion.
 
-    No jobs are counted if the exclusion already existed.
+    `jobs` is the number of jobs that the request skipped or cancelled. It is 0 if the exclusion already
+    existed.
     """
 
     jobs: int

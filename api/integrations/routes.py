@@ -129,7 +129,8 @@ async def enable_integration(
 ) -> Integration:
     """Enable an integration, such as a webhook. Idempotent.
 
-    Messages are sent one at a time until one succeeds, because the receiver may still be failing.
+    The receiver may still be failing, so messages are at first sent one at a time. Normal delivery resumes
+    after the first success.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
@@ -229,7 +230,10 @@ def _unwrap(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
 
 
 def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
-    """Mask an integration's URLs for read-only API keys, because a path or query may contain a credential."""
+    """Mask an integration's URLs unless the caller has the scope `integrations:write`.
+
+    The path or query string of a URL may contain a credential.
+    """
     if not access.principal.has(Scope.INTEGRATIONS_WRITE):
         row = replace(row, config=mask_config(row.config))
     return Integration.model_validate(row)

@@ -87,7 +87,7 @@ async def get_finding(
 
 @router.post("/findings/status", responses=problems(NotFound))
 async def triage_findings(access: WriteInventory, body: BulkTriageRequest) -> TriageResponse:
-    """Set the status of several findings. If one is not found, none is changed. Idempotent."""
+    """Set the status of several findings. If any of them does not exist, none is changed. Idempotent."""
     return await _triage(access, body, body.findings)
 
 

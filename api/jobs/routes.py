@@ -131,9 +131,9 @@ async def remerge_job(
     body: ReasonRequest | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Try again to add a job's stored scan result to the inventory, without repeating the scan.
+    """Retry adding a job's scan result to the inventory, after an earlier attempt to add it failed.
 
-    The retry is recorded as a new job.
+    This creates a new job, which reuses the stored result and scans nothing.
     """
     options = body or ReasonRequest()
     conn, audit = access.conn, access.audit_context(options.reason)

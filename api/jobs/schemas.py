@@ -53,7 +53,7 @@ class PendingGroup(ResponseModel):
 
 
 class StepDiagnosis(ResponseModel):
-    """The pending jobs of an unfinished step, grouped by reason, with the largest group first."""
+    """The pending jobs of an unfinished step, grouped by why they are waiting. The largest group is first."""
 
     step_id: str
     status: StepStatus

@@ -213,8 +213,8 @@ async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWo
 async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
     """Run the knowledge base's daily refresh now.
 
-    It downloads source URLs again, and flags facts as stale if no document has confirmed them for a long
-    time.
+    The refresh downloads the documents that were added by URL again. It also flags a fact as stale if no
+    document has confirmed that fact for a long time.
     """
     item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
     return QueuedWork(item_id=item_id)

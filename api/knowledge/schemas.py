@@ -1,4 +1,4 @@
-"""Request and response models for the knowledge base of security advisories and for vulnerable services."""
+"""Request and response models for the advisory knowledge base and for exposures (vulnerable services)."""
 
 from datetime import datetime
 from typing import Annotated, Literal

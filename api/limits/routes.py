@@ -66,9 +66,9 @@ async def delete_job_limit(
 
 @router.put("/platform/job-limits")
 async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimit) -> JobLimit:
-    """Limit the jobs of one toolset (group of scan tools) across all workspaces.
+    """Limit how many jobs of one toolset (group of scan tools) may run at once or start per minute.
 
-    Requires a platform-wide API key.
+    The jobs of all workspaces count toward the same limit. Requires a platform-wide API key.
     """
     request = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return JobLimit.model_validate(

@@ -21,13 +21,16 @@ class JobLimitCaps(ReasonRequest):
 
 
 class NewJobLimit(JobLimitCaps):
-    """A request to limit concurrent jobs or job starts, for a workspace or one group of its scan tools."""
+    """A request to limit how many jobs may run at once or start per minute.
+
+    The limit applies to the whole workspace, or to one toolset (group of scan tools) in it.
+    """
 
     toolset: StepName | None = Field(default=None, description="Omit to limit all toolsets combined.")
 
 
 class NewPlatformJobLimit(JobLimitCaps):
-    """A job limit for one toolset (group of scan tools), shared by all workspaces."""
+    """A job limit for one toolset (group of scan tools). The jobs of all workspaces count toward it."""
 
     toolset: StepName
 
@@ -64,7 +67,10 @@ class NewPlatformRateLimit(ReasonRequest):
 
 
 class NewRateLimit(NewPlatformRateLimit):
-    """A request to limit the combined scan rate against one target, one internal network or the workspace."""
+    """A request to limit the packets or requests per second that scan jobs send in total.
+
+    The limit covers the scans of one target, of one internal network, or of the whole workspace.
+    """
 
     target_id: UUID | None = Field(default=None, description="Limit only this target.")
     network_id: UUID | None = Field(default=None, description="Limit only this internal network.")

@@ -240,7 +240,7 @@ TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
 
 
 def _truncate_item(item: WorkItemDetail) -> GetItemResult:
-    """Truncate a work item's large fields for an MCP response. The result's `partial` lists those fields."""
+    """Truncate a work item's large fields for an MCP response, and list the truncated fields in `partial`."""
     full = item.model_dump(mode="json")
     truncated = {name: _truncate_value(value) for name, value in full.items()}
     partial = [name for name, value in full.items() if truncated[name] != value]

@@ -109,7 +109,7 @@ async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGrou
 async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
     """Create a permission group, or replace its permissions (scopes).
 
-    The caller must have every permission that the group has before and after the change.
+    The caller must have all of the group's current permissions and all of its new ones.
     """
     audit = access.audit_context(body.reason)
     row = await members.save_group(

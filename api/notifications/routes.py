@@ -99,7 +99,7 @@ async def list_mutes(access: ReadNotifications) -> Items[Mute]:
 
 @router.post("/notifications/mutes", status_code=201, responses=problems(NotFound, Conflict))
 async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
-    """Temporarily suppress the workspace's notifications for a rule, an event type or a target."""
+    """Temporarily suppress the workspace's notifications that match one rule, event type or target."""
     scope = MuteScope(body.rule, body.type, body.target_id)
     request = rules.NewMute(access.workspace_id, scope, timedelta(seconds=body.for_s))
     return Mute.model_validate(

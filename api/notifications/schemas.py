@@ -58,8 +58,7 @@ class MarkRequest(RequestModel):
     def _check_selection(self) -> Self:
         if self.all == (self.ids is not None):
             raise ValueError(
-                "Select the notifications either by listing their `ids` or by setting `all` to true, not "
-                "both."
+                "Select the notifications in exactly one way: list their `ids`, or set `all` to true."
             )
         if self.up_to is not None and not self.all:
             raise ValueError("`up_to` can be used only with `all`. Set `all` to true, or leave out `up_to`.")

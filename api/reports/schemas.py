@@ -28,7 +28,7 @@ class InventoryChange(ResponseModel):
 
 
 class RunDiff(ResponseModel):
-    """The changes to assets, services and findings that a run observed."""
+    """The changes that a run detected in assets, services and findings."""
 
     run_id: UUID
     previous_run_id: UUID | None = Field(

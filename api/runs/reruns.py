@@ -1,4 +1,4 @@
-"""Shared handling for the API routes that rerun a job or a run, or retry storing a job's result."""
+"""Shared code for the routes that rerun a job, rerun a run, or retry adding a result to the inventory."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -94,10 +94,10 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """A group of jobs in one scan step that produced no result, all for the same reason.
+    """A group of jobs that produced no result. They belong to the same scan step and share one reason.
 
-    For example, their hosts were unreachable. Such jobs failed, were cancelled or skipped, or were
-    inconclusive.
+    For example, the reason may be that their hosts were unreachable. `status` says whether the jobs failed,
+    were cancelled, were skipped or were inconclusive.
     """
 
     step_id: str

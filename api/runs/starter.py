@@ -1,7 +1,7 @@
 """Starts a new run's Temporal workflow directly from the API process, so that the run begins sooner.
 
-A failure here is harmless. The request to start the workflow is also stored in the database, and a background
-task retries it from there.
+A failure here is harmless. The request to start the workflow is also stored in the database. A background
+task reads the stored request and tries again.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Distribution of new events or notifications to the streaming clients connected to this process.
 
 One task polls the database while any client is subscribed. A slow client is disconnected so that it does not
-delay the others. When a client reconnects, it receives the items that it missed from the database.
+delay the others. When a client reconnects, the items that it missed are read from the database and sent to
+it.
 """
 
 import asyncio

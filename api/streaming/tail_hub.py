@@ -85,7 +85,7 @@ class TailHub:
             raise Conflict(detail, code="tail.too_many")
         if self._is_closing or len(workspaces) >= MAX_SUBSCRIBERS:
             raise Unavailable(
-                "The server cannot stream the live output of more jobs right now. Try again later.",
+                "The server cannot open more streams of live job output right now. Try again later.",
                 code="tail.busy",
             )
 

@@ -98,7 +98,7 @@ async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
 
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
-    """Move a target and its pending jobs into an internal network, or out of one. Idempotent."""
+    """Move a target into an internal network or out of one. Its pending jobs move with it. Idempotent."""
     conn, audit = access.conn, access.audit_context(body.reason)
     return Target.model_validate(
         await service.move_target(conn, access.workspace_id, target_id, body.network, audit)

@@ -156,7 +156,8 @@ def _validate_items(
     """Check each requested work item against the rules of its kind, and convert it for enqueuing.
 
     Raises:
-        Invalid: An item is invalid. The error has the first such item's code, and all errors in `fields`.
+        Invalid: At least one item is invalid. The error code comes from the first invalid item. `fields`
+            lists the errors of all items.
     """
     validated: list[NewItem] = []
     first: Invalid | None = None

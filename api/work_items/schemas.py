@@ -183,7 +183,8 @@ class RelatedWorkItem(ResponseModel):
 class WorkItemBlocker(ResponseModel):
     """A work item that another item is waiting for.
 
-    If it has failed or was cancelled, the waiting item stays pending until an operator intervenes.
+    If the blocking item has failed or was cancelled, the waiting item stays pending until an operator
+    intervenes.
     """
 
     id: UUID

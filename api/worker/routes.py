@@ -337,9 +337,9 @@ async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Map
 async def _stage_upload(
     resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
 ) -> staging.StagingResult:
-    """Store a scan worker's report of finished jobs when the scan records are in an uploaded file.
+    """Store a scan worker's report of finished jobs. The report refers to an uploaded file of scan records.
 
-    The file must exist in object storage, and the same worker must have uploaded it.
+    The file must exist in object storage, and the worker that sent the report must have uploaded it.
     """
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)

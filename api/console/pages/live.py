@@ -1,4 +1,7 @@
-"""Server-sent events: a signal for pages to refresh, and the output of running jobs."""
+"""Routes that stream server-sent events to console pages.
+
+One stream tells a page when to refresh. Another carries the output of a running job.
+"""
 
 import asyncio
 import time

@@ -77,7 +77,7 @@ async def show_overview(context: Context) -> View:
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that show the number of assets, services and open findings per severity."""
+    """Build the dashboard tiles that count open findings (one tile per severity), assets and services."""
     findings = [
         Stat(
             Severity(name),

@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """The extra fields that the console's scan form adds to the REST API's request to start a scan."""
+    """The fields of the console's scan form that are not part of the REST API's request to start a scan."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None
