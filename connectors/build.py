@@ -64,9 +64,10 @@ def _root(folder: Path) -> bytes:
 
 
 def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]:
-    """Return the files and links that one line of `root.txt`, the list of an image's contents, adds.
+    """Yield the files and links to add to the image for one line of `root.txt`.
 
-    Each is a pair of a source (a local file or a link's target) and a path in the image.
+    `root.txt` lists the image's contents. Each result is a pair `(source, path in the image)`. The source is
+    a local file or a link's target.
     """
     match words:
         case ["file", source]:

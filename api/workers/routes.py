@@ -91,7 +91,7 @@ async def revoke_worker(
 async def delete_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None
 ) -> WorkerActionResult:
-    """Delete an offline or revoked scan worker. The history of the jobs that it ran is kept."""
+    """Delete a scan worker that is offline or revoked. The history of the jobs that it ran is kept."""
     changed = await fleet_service.delete_worker(
         access.conn, access.workspace_id, worker_id, access.audit_context(reason)
     )

@@ -234,9 +234,10 @@ class LaneConsumer(ABC):
         await self._reader.ensure_group()
 
     async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
-        """Decode Redis stream entries, and mark each as an event to handle, an event to skip or invalid.
+        """Decode Redis stream entries, and classify each as an event to handle, an event to skip, or invalid.
 
-        An entry is also invalid if its sequence number is higher than any that Runlane has assigned.
+        An entry is invalid if it is malformed, or if its sequence number is higher than any that Runlane has
+        assigned.
         """
         # Accepting such a number would move the consumer's saved position past real events.
         messages = [classify_entry(entry, self._accepts) for entry in entries]

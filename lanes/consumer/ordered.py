@@ -58,11 +58,12 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover the events in a gap in the sequence numbers that were read from Redis.
+        """Recover events that were missing from a Redis read, up to sequence number `until`.
 
-        The gap ends at sequence number `until`. The missing events are read from the outbox table. If
-        `is_new` is set, the consumer has only asked Redis for new entries, so it first looks for the events
-        among its unacknowledged entries, in the next iteration.
+        If `is_new` is set, that read asked only for new entries, so the missing events may be among the
+        unacknowledged ones. This method then only makes the next iteration read the unacknowledged entries.
+
+        If `is_new` is not set, this method reads the missing events from the outbox table and handles them.
         """
         if is_new:
             self._pending_cursor = "0"

@@ -34,9 +34,11 @@ class Sink(Protocol):
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         """Filter out the events that this handler would ignore, and return the rest.
 
-        This is an optional optimization: the consumer writes a database row for each remaining event, to
-        detect duplicates. It is not called if `is_ordered` is set. If Redis redelivers an event that was
-        filtered out, this method must filter it out again.
+        Filtering is optional. It saves database writes, because the consumer writes a row for each returned
+        event to detect duplicates. If Redis redelivers an event that was filtered out, this method must
+        filter it out again.
+
+        This method is not called if `is_ordered` is set.
         """
         return events
 

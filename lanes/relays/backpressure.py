@@ -1,7 +1,7 @@
 """Slows the publishing of events from the outbox table to Redis when the consumers fall behind.
 
-This keeps a busy workspace from delaying the others. In Redis, a new event would wait behind the whole
-backlog. In the outbox it does not, because the workspaces take turns to be published.
+The backlog then stays in the outbox, where a busy workspace cannot delay the others, because publishing takes
+events from each workspace in turn. If the backlog were in Redis, every new event would wait behind all of it.
 
 Publishing waits for a slow consumer only for a limited time. Redis may then delete events that the consumer
 has not read, and the consumer reads those from the outbox instead.

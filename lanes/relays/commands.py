@@ -56,9 +56,9 @@ class RelayResult:
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
-    """Send the requests in the `commands` table, such as to start a workflow, to Temporal.
+    """Send Temporal the requests that are queued in the `commands` table, until `stop` is set.
 
-    Runs until `stop` is set. A database outage raises an exception, so that the caller can restart this task.
+    A database outage raises an exception, so that the caller can restart this task.
     """
     try:
         client = await unless_stopped(_connect(settings), stop)

@@ -1,6 +1,6 @@
 """A monitor that records when PostgreSQL or Temporal is down.
 
-The records keep an outage from counting against a job's retry limit.
+Runlane uses these records so that an outage does not count against a job's retry limit.
 """
 
 import asyncio

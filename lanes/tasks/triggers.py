@@ -1,9 +1,10 @@
 """The background task that starts scans automatically in response to events.
 
-A scan definition can list events that trigger it. Such events lead to a request for a run, stored in the
-`commands` table, and this task starts the run. A request waits while its workspace has too many unfinished
-runs, and is retried after an unexpected error. If the run can never start, the request is dropped and an
-event reports this.
+A scan definition can list events that trigger it. When such an event occurs, a request for a run is stored in
+the `commands` table. This task reads the request and starts the run.
+
+A request waits while its workspace has too many unfinished runs. It is retried after an unexpected error. If
+the run can never start, this task drops the request and emits an event that says so.
 """
 
 import asyncio

@@ -181,7 +181,7 @@ class BusStatus:
 
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:
-    """Add an event consumer's latest counts, such as of handled events, to its totals in the database."""
+    """Add the event counts in a consumer's report to that consumer's totals in the database."""
     counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
     await conn.execute(
         _UPSERT_REPORT,
@@ -249,8 +249,8 @@ class LanePosition:
 
     The consumer has read all events up to `read_seq`, and has finished handling all events up to `last_seq`.
 
-    A redelivered event up to `inbox_start_seq` is always a duplicate. For a later event, the consumer must
-    look up the event's id in the table `lane_inbox` to find out.
+    A redelivered event is always a duplicate if its sequence number is at most `inbox_start_seq`. An event
+    with a higher number is a duplicate if its id is in the table `lane_inbox`.
     """
 
     last_seq: int
@@ -295,7 +295,7 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Make an event consumer read again all events after its checkpoint.
+    """Move an event consumer back to its checkpoint, so that it reads all later events again.
 
     The checkpoint is the sequence number up to which the consumer has handled every event.
     """

@@ -261,8 +261,9 @@ async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
 async def prune(conn: Connection, limit: int) -> int:
     """Delete up to `limit` old failed events (dead letters), and return how many were deleted.
 
-    A dead letter is deleted `RETENTION` after its `redriven_at` time, or after its creation if that is not
-    set. It is also deleted once its workspace has `MAX_PER_WORKSPACE` newer ones.
+    A dead letter is kept for the period `RETENTION`. The period starts at `redriven_at`, or at `created_at`
+    if `redriven_at` is not set. A dead letter is deleted sooner if its workspace has `MAX_PER_WORKSPACE`
+    newer ones.
     """
     return await query.execute(conn, _PRUNE, RETENTION, MAX_PER_WORKSPACE, limit)
 

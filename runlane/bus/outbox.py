@@ -230,10 +230,10 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Move `last_id` forward if `bus` shows that no new event can still appear below the new value.
+        """Raise `last_id` if the snapshot `bus` shows that this is safe.
 
-        `last_id` is the outbox row id above which the publishing task searches for new events. It cannot move
-        past an id that a running transaction might still commit.
+        The publishing task searches for new events only in outbox rows with ids above `last_id`. So `last_id`
+        must stay below any id that a running transaction might still commit.
         """
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction

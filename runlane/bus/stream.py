@@ -279,10 +279,11 @@ class StreamPublisher:
         self._script = redis.register_script(_PUBLISH)
 
     async def publish(self, events: Sequence[BusEvent], base: int | None = None) -> PublishResult:
-        """Append events to the Redis stream, stopping at the first one that does not have the next number.
+        """Append events to the Redis stream, stopping at the first event that is out of sequence.
 
-        Each event's sequence number must be one higher than that of the stream's last event, so a retry never
-        appends an event twice. If the stream is empty, `base` must be the first event's sequence number.
+        An event is in sequence if its number is one higher than that of the stream's last event. A retry
+        therefore never appends an event twice. If the stream is empty, `base` must be the sequence number of
+        `events[0]`.
         """
         # For large batches, a WATCH transaction needs a third of the CPU time of the Lua script.
         try:
@@ -467,7 +468,10 @@ class LaneReader:
         self._delete_copy = redis.register_script(_DELETE_COPY)
 
     async def read_pending(self, count: int, after: str = "0") -> list[StreamEntry]:
-        """Read the oldest stream entries that were delivered but not acknowledged, after the id `after`."""
+        """Read the oldest stream entries that were delivered but not acknowledged.
+
+        Only entries with an id higher than `after` are returned.
+        """
         return await self._read(after, count)
 
     async def wait(self, max_wait: timedelta) -> None:
@@ -493,10 +497,14 @@ class LaneReader:
         return _parse_entries(streams[0][1]) if streams else []
 
     async def can_skip(self, after: str, last: str) -> bool:
-        """Return whether this Redis consumer group can skip the stream entries after `after`, up to `last`.
+        """Return whether this Redis consumer group can safely skip a range of stream entries.
 
-        It can if `after` is the last entry delivered to the group, the group has acknowledged everything, and
-        the entry `last` still exists.
+        `after` and `last` are stream ids. The range excludes `after` and includes `last`. Skipping is safe if
+        all of these are true:
+
+        - `after` is the latest entry that was delivered to the group.
+        - The group has no unacknowledged entries.
+        - The entry `last` still exists.
         """
         # After a failover, the stream may hold different events than the caller saw.
         return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))

@@ -106,7 +106,10 @@ class ApiClient(RestClient):
         return matches[0]
 
     def resolve_name(self, path: str, text: str) -> str:
-        """Convert a resource's name or ID (`text`) into its ID. `path` is the API path that lists them."""
+        """Convert a resource's name or ID (`text`) into its ID.
+
+        `path` is the API path that lists such resources.
+        """
         ids = (str(row["id"]) for row in self.items(path, limit=_SEARCH_LIMIT) if row["name"] == text)
         return next(ids, None) or self.resolve(path, text)
 

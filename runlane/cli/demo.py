@@ -83,7 +83,7 @@ async def run_demo(options: DemoOptions) -> bool:
     """Run the demo, stop its processes and return whether it succeeded.
 
     Raises:
-        CommandError: The demo was interrupted, or its directory contains unrelated files.
+        CommandError: The demo was interrupted, or its directory contains files that no demo created.
     """
     configure("console", "warning")
     succeeded = await until_interrupted(_run(options))
@@ -129,7 +129,9 @@ def _is_used(folder: Path) -> bool:
     if not folder.exists() or not any(folder.iterdir()):
         return False
     if not (folder / "state.json").exists():
-        raise CommandError(f"{folder} contains unrelated files. Choose an empty --state-dir.", ExitCode.USAGE)
+        raise CommandError(
+            f"{folder} contains files that no demo created. Choose an empty --state-dir.", ExitCode.USAGE
+        )
     return True
 
 

@@ -136,8 +136,8 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 class _Seeded:
     """The result of creating a local installation's default workspace and API keys.
 
-    `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered. It is
-    used to tell the new worker from an old one.
+    `profile` has the API's URL and key. `last_join` is the time of the latest scan worker registration before
+    this start-up. A worker that registers after that time must be the newly started one.
     """
 
     profile: ClientProfile

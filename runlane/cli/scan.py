@@ -70,9 +70,12 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
     """Return the exit code of `runlane scan` for a run's report.
 
-    The code is `RUN_CANCELLED` if the run was cancelled, and `RUN_FAILED` if its summary has a warning, for
-    example because it failed or reached no host. Otherwise the code is `CHECK_FAILED` if a finding has one of
-    the `failing_severities`, and `OK` if none has.
+    The first code that applies is returned:
+
+    - `RUN_CANCELLED`: The run was cancelled.
+    - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
+    - `CHECK_FAILED`: A finding has one of the `failing_severities`.
+    - `OK`: None of the above applies.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED

@@ -35,7 +35,10 @@ class ScanRequest:
 
     @property
     def destinations(self) -> list[str]:
-        """The targets and any DNS resolver's address. The workspace must be allowed to reach all of them."""
+        """The targets, plus the DNS resolver's address if one was given.
+
+        The workspace must be allowed to reach all of them.
+        """
         resolver = self.config.get("*", {}).get("resolver")
         return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
 

@@ -1,7 +1,7 @@
 """Checks of a process's settings at start-up. A failed check stops the process and says what to fix.
 
-It is an error if a server rejects the settings, for example a wrong password. It is not an error if a server
-does not answer, because the server may still be starting.
+A check fails if a server rejects the settings, for example because a password is wrong. A server that does
+not answer may still be starting, so it does not fail the check.
 """
 
 import asyncio

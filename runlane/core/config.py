@@ -56,7 +56,7 @@ FINALIZE_JOBS: Final = 1_600
 
 @dataclass
 class DispatchLimits:
-    """Limits on the number and size of the batches of jobs that one workflow sends to scan workers."""
+    """Limits on how many batches of jobs one workflow sends to scan workers, and on the batches' size."""
 
     window: int = 64
     """The most concurrent batches per step. Beyond 16, a step gets only as many as there are worker slots."""

@@ -1,7 +1,8 @@
 """Encryption of stored secrets with AES-GCM, using keys that can be rotated.
 
-Each key is derived from a passphrase that the operator provides. A secret's workspace and name are needed to
-decrypt it, so a ciphertext is useless if it is copied to another secret's row.
+Each key is derived from a passphrase that the operator provides. Decryption also requires the secret's
+`context`, which consists of its workspace and name. A ciphertext is therefore useless if it is copied to
+another secret's row.
 """
 
 import os

@@ -5,9 +5,10 @@ from pathlib import Path
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Atomically replace a file with mode 0600, creating its parent directories.
+    """Atomically create or replace a file. The new file has mode 0600.
 
-    Readers see the old or the new content, even if the writer is killed. Not safe for concurrent writers.
+    Missing parent directories are created. Readers see the old or the new content, even if the writer is
+    killed. Not safe for concurrent writers.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f".{path.name}.draft")

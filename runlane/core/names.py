@@ -195,16 +195,16 @@ def firing_workflow_id(schedule_id: UUID) -> str:
 
 
 def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None) -> str:
-    """Return the name of the Temporal task queue that a workspace's own scan workers poll.
+    """Return the name of a Temporal task queue for the scan workers that belong to one workspace.
 
-    There is one queue per group of scan tools (`toolset`) and internal network.
+    Each combination of `toolset` (a group of scan tools) and internal network has its own queue.
     """
     network = f"{NETWORK_PART}{network_id}" if network_id else ""
     return f"{SCAN_QUEUE_PREFIX}{workspace_id}{network}.{toolset}"
 
 
 def shared_scan_queue(toolset: str) -> str:
-    """Return the name of the Temporal task queue that scan workers shared by all workspaces poll.
+    """Return the name of a Temporal task queue for shared scan workers, which serve all workspaces.
 
     There is one queue per group of scan tools (`toolset`).
     """

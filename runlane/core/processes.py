@@ -21,10 +21,10 @@ _MAX_KILL_PASSES: Final = 50
 def python_argv(
     module: str, *arguments: str, unbuffered: bool = False, python: str | None = None
 ) -> tuple[str, ...]:
-    """Build the command line that runs a module with `python`, by default this interpreter.
+    """Build the command line that runs a Python module.
 
-    It passes `-P` to keep the working directory off `sys.path`, so that files there, such as a user's `api/`
-    or `json.py`, cannot shadow installed modules.
+    `python` is the interpreter to use, and defaults to the current one. The command includes `-P` to keep the
+    working directory off `sys.path`. Otherwise a user's `api/` or `json.py` could shadow an installed module.
     """
     return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 

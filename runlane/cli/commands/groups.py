@@ -46,8 +46,8 @@ MAX_TARGETS: Final = 10_000
 def create(name: str, tag: Rule = None, as_json: JsonFlag = False) -> None:
     """Create a group of targets.
 
-    The group contains the targets that have all of the --tag values, and any that you add with `runlane group
-    add`.
+    If you pass --tag, the group contains every target that has all of those tags. You can also add individual
+    targets with `runlane group add`.
     """
     with open_client() as client:
         created = client.post(PATH, {"name": name, "tags": tag or []})

@@ -217,7 +217,8 @@ def triage_findings(
 ) -> None:
     """Set the status of findings.
 
-    Later scans keep this status, except that they reopen a resolved finding if they detect it again.
+    Later scans do not change this status, with one exception: a resolved finding is reopened if a scan
+    detects it again.
     """
     with open_client() as client:
         ids = [client.resolve("/v1/findings", each) for each in findings]

@@ -187,9 +187,9 @@ def sign_in(
 
 
 async def create_sign_in_link(settings: "Settings", workspace: str, subject: str, group: str | None) -> str:
-    """Return a console sign-in link for the member with the email address or user name `subject`.
+    """Return a console sign-in link for a member. `subject` is the member's email address or user name.
 
-    If `group` is given, the member is first created in, or moved to, that permission group.
+    If `group` is given, the member is first put in that permission group, and is created if necessary.
     """
     from runlane.workspaces import api_keys, members, sessions
     from runlane.workspaces import service as workspace_service

@@ -111,9 +111,10 @@ def add(
 def add_sources(
     client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
 ) -> dict[str, Json]:
-    """Submit files, folders or URLs to the knowledge base. Return the API's results by file name or URL.
+    """Submit files, folders or URLs to the knowledge base.
 
-    If `timeout_s` is not None, this waits for processing to finish and returns the final results.
+    Returns the API's results, keyed by file name or URL. If `timeout_s` is not None, this waits for
+    processing to finish and returns the final results.
     """
     names = dict.fromkeys(name for location in locations for name in _expand(location))
     results = {name: _submit(client, name, options) for name in names}

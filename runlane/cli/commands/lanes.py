@@ -42,7 +42,7 @@ def status(as_json: JsonFlag = False) -> None:
 def pause(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Pause an event consumer. Requires a platform key.
 
-    Events wait for up to 7 days for the consumer to be resumed.
+    Events are kept for 7 days. When you resume the consumer, it catches up on those that have not expired.
     """
     _change(lane, "pause", {True: "was paused", False: "was already paused"}, reason, as_json)
 

@@ -145,9 +145,10 @@ def diff(
     other: Annotated[str | None, typer.Argument(help="A second run to compare it with.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show what a run found that differs from the previous scan.
+    """Show the assets, services and findings that a run found to be new, changed or gone.
 
-    If two runs are given, show what changed from the older one to the newer one.
+    By default, each of them is compared with the previous scan that checked it. If two runs are given, this
+    shows what changed from the older run to the newer one.
     """
     with open_client() as client:
         query = None if other is None else {"base": client.resolve(PATH, other)}

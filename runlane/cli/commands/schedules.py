@@ -126,8 +126,8 @@ def update(
 def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Start a scheduled scan now, even if the schedule is paused.
 
-    If the previous scan is still running, the schedule's overlap policy decides what happens, for example
-    that the new scan is skipped.
+    If the previous scan is still running, the schedule's overlap policy applies. For example, the policy may
+    skip the new scan.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/run"

@@ -156,7 +156,10 @@ def enqueue(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add a work item (background task) to the queue, or all items in a file in one transaction."""
+    """Add work items (background tasks) to the queue.
+
+    Pass a kind to add one item, or @FILE to add all of the items in that file in one transaction.
+    """
     values = {"key": key, "source": source, "priority": priority, "delay_s": delay_s}
     options: Json = {name: value for name, value in values.items() if value is not None}
     with open_client() as client:

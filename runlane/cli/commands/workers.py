@@ -84,7 +84,7 @@ def revoke(
 def delete(
     worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete an offline or revoked scan worker but keep its job history."""
+    """Delete a scan worker that is offline or revoked. Its job history is kept."""
     result = _perform(worker, "delete", shared, reason)
     print_result(result, _status_message(result, "is deleted", "was already deleted"), as_json=as_json)
 
