@@ -190,10 +190,10 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Mark the queued request to start a run's Temporal workflow as done, so that it is not sent.
+    """Mark a run's queued start request as done, so that the request is not sent to Temporal.
 
-    To save time, the API starts the workflow directly instead of waiting for the queue. It then calls this
-    function. Idempotent.
+    To save time, the API starts the run's workflow directly instead of waiting for the queue. The API then
+    calls this function. Idempotent.
     """
     statement = update(commands).where(
         commands.c.kind == query.inline(CommandKind.START_RUN),
@@ -267,10 +267,11 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Queue signals that tell Temporal workflows to reload their state from the database.
 
     Call this in the transaction that changes the state. Each workflow's database row is locked, so the reload
-    waits for the commit. To avoid deadlocks, parent workflows are locked before child workflows, each in id
-    order.
+    waits for the commit. To avoid deadlocks, the rows of parent workflows are locked before those of child
+    workflows. Each group is locked in id order.
 
-    Returns the number of signals queued. A workflow is skipped if it already has such a signal pending.
+    Returns the number of signals queued. No signal is queued for a workflow that has not yet handled the
+    previous one.
     """
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
@@ -280,8 +281,9 @@ async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
 
     Use this instead of `nudge` if the transaction has locked job rows, because waiting could then deadlock.
 
-    Returns the number of signals queued. A workflow is skipped if it already has such a signal pending,
-    unless another transaction has locked the workflow's database row.
+    Returns the number of signals queued. Normally, no signal is queued for a workflow that has not yet
+    handled the previous one. But if another transaction has locked the workflow's database row, a signal is
+    always queued.
     """
     # A workflow with a locked row might handle its pending signal before this transaction commits, so it
     # needs another signal.
@@ -295,8 +297,8 @@ def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
 async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
     """Signal the workflows of blocked runs to check again whether their jobs can start.
 
-    A run is blocked while it waits for something such as a scan worker or free capacity under a limit. A
-    `workspace_id` of None means all workspaces.
+    A run is blocked while its jobs have to wait, for example because no scan worker is available or a limit
+    has been reached. A `workspace_id` of None means all workspaces.
     """
     runs = job_histories.c
     blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
@@ -309,7 +311,7 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
     """Queue signals that tell the Temporal workflows of these runs to reload their state from the database.
 
-    Child workflows are signalled too. A workflow is skipped if it already has such a signal pending. Returns
-    the number of signals queued.
+    Child workflows are signalled too. No signal is queued for a workflow that has not yet handled the
+    previous one. Returns the number of signals queued.
     """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

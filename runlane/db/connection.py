@@ -127,8 +127,8 @@ def encode_json(value: object) -> str:
 async def register_codecs(connection: "Connection") -> None:
     """Configure a connection to convert between JSON and Python objects.
 
-    This also describes the PostgreSQL array types in `ARRAY_TYPES` to asyncpg, which would otherwise look up
-    each with a slow catalog query.
+    This also registers the PostgreSQL array types that `ARRAY_TYPES` lists. Otherwise, asyncpg would look up
+    each type with a slow catalog query.
     """
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)

@@ -29,7 +29,7 @@ def require_found(row: RowT | None, resource: str, key: object, hint: str = "") 
 
 
 def check_version(resource: str, *, current: int, expected: int) -> None:
-    """Reject an update if the row's `current` version is not the one that the client `expected`.
+    """Reject an update unless the row's version (`current`) equals the client's version (`expected`).
 
     The caller must hold the row's lock, so that the version cannot change after the check.
 
@@ -62,7 +62,7 @@ class Quota:
         """Check that the workspace has room in its quota for one more row of this table.
 
         Only rows that meet `conditions` count toward the quota. Concurrent checks wait until this transaction
-        ends, so two of them cannot both take the last place.
+        ends, so concurrent inserts cannot exceed the quota.
 
         Raises:
             Conflict: `<resource>.too_many`.
@@ -73,14 +73,14 @@ class Quota:
             owner = "platform" if workspace_id is None else "workspace"
             raise Conflict(
                 f"The {owner} has reached its {_label(self.resource)} quota of {self.maximum}. "
-                "Delete one before creating another.",
+                f"Delete an existing {_label(self.resource)} before creating another.",
                 code=f"{self.resource}.too_many",
             )
 
     async def reserve_name(
         self, conn: Connection, workspace_id: UUID, name: str, *conditions: Condition
     ) -> None:
-        """Check that no row of this table in the workspace has this name.
+        """Check that the workspace has no row named `name` in this table.
 
         Only rows that meet `conditions` count. An advisory lock keeps the name free until the transaction
         ends.

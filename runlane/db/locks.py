@@ -23,7 +23,7 @@ def lane_consumer(lane: str) -> str:
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Return the name of the advisory lock that lets only one workflow execution start a run's jobs.
+    """Return the name of the advisory lock that limits a run's job dispatch to one workflow execution.
 
     A transaction that hands out jobs holds the lock in shared mode. A new workflow execution takes the lock
     exclusively when it takes over the run, and so waits for those transactions to end.
@@ -41,9 +41,10 @@ def lock_sql(name_sql: str) -> str:
 
 
 def try_lock_sql(name_sql: str) -> str:
-    """Build a SQL condition that takes an exclusive advisory lock if it is free, and is false otherwise.
+    """Build a SQL condition that tries to take an exclusive advisory lock without waiting.
 
-    `name_sql` is a SQL expression for the lock's name, such as `$2`.
+    The condition is true if the lock was taken. `name_sql` is a SQL expression for the lock's name, such as
+    `$2`.
     """
     return f"pg_try_advisory_xact_lock(hashtextextended({name_sql}, 0))"
 

@@ -52,7 +52,7 @@ async def fetch_page(
     """Fetch one page of a query's rows, using keyset pagination.
 
     `orders` maps the name of each allowed sort order to its columns, and `request.sort` selects one by name.
-    If `request.sort` is None, the first order is used, descending.
+    If `request.sort` is None, the rows are sorted by the first entry of `orders`, in descending order.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.

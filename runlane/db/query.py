@@ -56,11 +56,13 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
     The compiled SQL is cached, and reused for statements that differ only in their parameter values.
 
     Raises:
-        Defect: The statement has no place for one of the arguments.
+        Defect: An argument does not match any parameter of the statement.
     """
     if isinstance(statement, str):
         if params:
-            raise Defect(f"Raw SQL takes positional arguments, but got {sorted(params)}.")
+            raise Defect(
+                f"Raw SQL takes positional arguments, but got the keyword arguments {sorted(params)}."
+            )
         return (statement, *args)
     if args:
         raise Defect("A SQLAlchemy Core statement takes keyword arguments, but got positional ones.")

@@ -65,7 +65,7 @@ def is_read_only(conn: "_Connection | asyncpg.pool.PoolConnectionProxy[asyncpg.R
 
 
 def was_disk_full() -> bool:
-    """Return whether a statement of this process recently failed because the server's disk was full."""
+    """Return whether this process recently got a "disk full" error from PostgreSQL."""
     return time.monotonic() - WatchedConnection.disk_full_at < DISK_FULL_MEMORY_S
 
 
@@ -74,8 +74,8 @@ class Watchdog:
 
     `connect` opens an extra connection, on which the watchdog asks the server whether a statement is still
     running. That connection must have the same database role and application name as the pool's.
-    `expire_pool` replaces all of the pool's connections. It is called when one breaks, because the others are
-    probably broken too.
+    `expire_pool` replaces all of the pool's connections. It is called when one connection breaks, because the
+    others are probably broken too.
     """
 
     def __init__(
@@ -113,9 +113,9 @@ class Watchdog:
     async def _is_dropped(self, conn: "WatchedConnection", *, end_session: bool = False) -> bool:
         """Ask the server, over a new connection, whether it is still running the statement sent on `conn`.
 
-        Returns True if it is not, which means that `conn` was dropped. Returns False if it is, or if the
-        answer is unknown. With `end_session`, the server session of a dropped connection is terminated to
-        release its locks.
+        Returns True if the statement is not running, which means that `conn` was dropped. Returns False if
+        the statement is running, or if the answer is unknown. With `end_session`, the server session of a
+        dropped connection is terminated to release its locks.
         """
         with suppress(*DRIVER_ERRORS):
             async with self._lock:

@@ -260,7 +260,7 @@ def evaluate_bus(bus: BusStatus) -> CheckResult:
 
 
 async def check_work_queue(settings: Settings) -> list[CheckResult]:
-    """Check for overdue tasks in the work queue that no worker has taken.
+    """Check whether the work queue holds overdue tasks that no worker has taken.
 
     Skipped if PostgreSQL is unreachable.
     """

@@ -213,7 +213,7 @@ def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:
-    """Check that the Temporal address that scan workers use rejects calls without a token.
+    """Check that calls without a token are rejected at the address where scan workers reach Temporal.
 
     Scan workers must connect through Runlane's authenticating proxy (the gateway). A direct connection would
     give them unrestricted access to Temporal.

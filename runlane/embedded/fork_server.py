@@ -139,9 +139,10 @@ class ForkServer:
 
 
 def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment variables that Python reads only at startup, which a fork cannot change.
+    """Return the environment variables that take effect only when Python starts.
 
-    `PYTHONUNBUFFERED` is left out, because the fork server always runs unbuffered.
+    Changing them in a forked process has no effect. `PYTHONUNBUFFERED` is left out, because the fork server
+    always runs unbuffered.
     """
     return {k: v for k, v in env.items() if k.startswith(("PYTHON", "LD_")) and k != "PYTHONUNBUFFERED"}
 

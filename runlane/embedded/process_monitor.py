@@ -120,7 +120,7 @@ class ProcessMonitor:
             await self._start()
 
     async def stop(self) -> None:
-        """Stop the process without restarting it. Idempotent."""
+        """Stop the process and leave it stopped. Idempotent."""
         async with self._lock:
             await self._stop()
 

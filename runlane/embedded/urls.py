@@ -52,7 +52,7 @@ class StackUrls:
 
 
 def is_external(server: str, env: Mapping[str, str]) -> bool:
-    """Return whether `env` points to an external server, which then replaces the embedded one named `server`.
+    """Return whether `env` configures an external replacement for the embedded server named `server`.
 
     Raises:
         StackError: Some of the server's connection variables are set, but not all.

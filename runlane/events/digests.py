@@ -22,11 +22,12 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many of `events` new, similar events to send as separate messages.
+    """Return how many new events of a group of similar events to send as separate messages.
 
-    The rest go into one summary message (a digest). At most `DIGEST_THRESHOLD` are sent separately, counting
-    the `recent` events that came just before. None is sent separately if a digest has already been started
-    (`is_digest_open`), or if a bulk action such as cancelling a run caused the events (`is_bulk`).
+    `events` is the number of new events, and `recent` is the number of similar events that came just before.
+    Only the first `DIGEST_THRESHOLD` of all these are sent separately. The rest go into one summary message
+    (a digest). None is sent separately if a digest has already been started (`is_digest_open`), or if a bulk
+    action such as cancelling a run caused the events (`is_bulk`).
     """
     if is_digest_open or is_bulk:
         return 0

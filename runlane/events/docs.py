@@ -79,5 +79,5 @@ def _describe_type(schema: Mapping[str, JsonValue]) -> str:
         case _:
             raise Defect(
                 f"Cannot generate documentation for the JSON schema {schema}. "
-                "Add a case for it to this function."
+                "Add a case for it to `_describe_type`."
             )

@@ -108,7 +108,7 @@ def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **id
     shallow: it shares its attributes and nested data with the template.
 
     Raises:
-        Defect: The subject is invalid, or the template's data has no field named like one of `ids`.
+        Defect: The subject is invalid, or a keyword argument names a field that the payload lacks.
     """
     _check_subject(template.type, subject)
     data = template.data.copy()

@@ -26,7 +26,7 @@ def is_too_large(text: str) -> bool:
 
 
 def truncate_payload(payload: RequestT) -> RequestT:
-    """Shrink the payload of an event that records an API request, if it exceeds the size limit.
+    """Shrink an event payload that records an API request, if the payload exceeds the size limit.
 
     The largest values in `changes` and `metadata` are replaced by their sizes, as `{"bytes": n}`. If that is
     not enough, both fields are replaced by their number of entries, as `{"count": n}`.

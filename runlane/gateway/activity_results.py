@@ -1,8 +1,8 @@
 """Cleaning of the Temporal activity results that scan workers report, since workers are not trusted.
 
-For example, a result must consist of exactly one Temporal payload. Anything else would make the workflow task
-fail forever and block the run. A bad result can safely be discarded, because the outcomes of jobs are stored
-in the database.
+For example, a result must consist of exactly one Temporal payload. With any other number of payloads, the
+workflow task would fail on every retry, which would block the run. A bad result can safely be discarded,
+because the outcomes of jobs are stored in the database.
 """
 
 from typing import Final

@@ -64,7 +64,10 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """The polling worker and the group of scan tools it polls for, or None if not an activity poll."""
+        """The worker that is polling, and the group of scan tools whose task queue it polls.
+
+        None if this call is not a poll for an activity task.
+        """
         queue, worker = polled_queue(self.method, self.request), self.state.worker
         toolset = next((toolset for toolset, name in worker.queues.items() if name == queue), None)
         return WorkerPoll(worker.worker_id, self.caller.signer.incarnation, toolset) if toolset else None

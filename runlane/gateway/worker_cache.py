@@ -48,7 +48,7 @@ _READ_TIMEOUT_S: Final = 5.0
 class OpenPoll:
     """A scan worker's unanswered long poll for a Temporal task.
 
-    The gateway forwards the poll to Temporal only once the worker is online and accepting jobs.
+    The gateway does not forward the poll to Temporal until the worker is online and accepting jobs.
     """
 
     incarnation: UUID
@@ -93,8 +93,8 @@ class _CacheEntry:
     def update(self, state: WorkerState | None, began_s: float) -> None:
         """Cache a scan worker's database row, and abort the worker's polls if it may no longer take tasks.
 
-        `began_s` is the time at which the row's query started. The call is ignored if the cache already has
-        the result of a later query.
+        `began_s` is the start time of the query that read the row. The call is ignored if the cache already
+        has the result of a later query.
         """
         if began_s < self.read_at_s:
             return  # A newer read has already finished.
@@ -111,7 +111,7 @@ class _CacheEntry:
         self.wake()
 
     def wake(self) -> None:
-        """Tell the worker's waiting task queue polls to check again whether it may take jobs."""
+        """Wake the worker's waiting polls, so that they check again whether the worker may take jobs."""
         self.changed.set()
         self.changed.clear()
 
@@ -125,13 +125,14 @@ class WorkerCache:
         self._entries: dict[UUID, _CacheEntry] = {}
 
     async def authenticate(self, token: str, incarnation: UUID | None) -> WorkerState:
-        """Return the state of the worker that owns a token, and count the call against its rate limit.
+        """Return the state of the worker that owns `token`. The call counts toward the worker's rate limit.
 
         `incarnation` identifies one start of the worker process. If it differs from the cached value, the
         worker's row is reloaded, because the worker may have just restarted.
 
         Raises:
-            GatewayError: UNAUTHENTICATED, RESOURCE_EXHAUSTED, or UNAVAILABLE if the database is down.
+            GatewayError: UNAUTHENTICATED (invalid token), RESOURCE_EXHAUSTED (too many calls) or UNAVAILABLE
+                (the database is down).
         """
         worker_id = parse_worker_id(token)
         entry = await self._get_entry(worker_id) if worker_id is not None else None
@@ -215,11 +216,11 @@ class WorkerCache:
         return entry
 
     async def _reload_after_mismatch(self, worker_id: UUID, entry: _CacheEntry) -> None:
-        """Reload a scan worker's row when its token does not match the cache, since the token may be new.
+        """Reload a scan worker's row because the worker sent a token that is not in the cache.
 
-        The reload uses only a query that starts after this call, because an earlier one could miss the new
-        token. Concurrent calls share one query. The queries are rate-limited, so that invalid tokens cannot
-        flood the database.
+        The token may have just been issued. An earlier query could miss it, so only a query that starts after
+        this call began is used. Concurrent calls share one query. The queries are rate-limited, so that
+        invalid tokens cannot flood the database.
         """
         called_at_s = _now_s()
         async with entry.reload_lock:
@@ -302,7 +303,7 @@ def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayEr
 
 
 def _token_matches(state: WorkerState | None, token_digest: bytes) -> bool:
-    """Return whether the hash of a token matches one of the scan worker's valid tokens.
+    """Return whether `token_digest` is the hash of one of the scan worker's valid tokens.
 
     `state` is None for an unknown worker. A dummy comparison is then made, so that the response time does not
     reveal which workers exist.

@@ -2,8 +2,8 @@
 """The queue of messages (deliveries) for integrations such as webhooks and Slack.
 
 A delivery carries either one event or a summary of many events (a digest). An event consumer adds the
-deliveries. It locks the integration's row meanwhile, so that nobody can disable the integration or send a
-digest that is still being extended.
+deliveries. While it does so, it holds a lock on the integration's row. The lock prevents the integration from
+being disabled. It also prevents a digest from being sent while events are being added to it.
 
 Each integration has one Temporal workflow that sends its deliveries. The column `integrations.wakeup_at`
 holds the time at which that workflow starts next. A new delivery requests an earlier start if it is due
@@ -165,7 +165,7 @@ async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UU
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
-    """Queue a message (delivery) for each event to every integration that subscribes to it.
+    """For each event, queue one message (delivery) per integration that subscribes to the event.
 
     This also schedules the Temporal workflows that send the messages.
 
@@ -271,7 +271,7 @@ ORDER BY i.id LIMIT $2
 
 
 async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> None:
-    """Schedule the Temporal workflow of each integration to start when its next delivery is due.
+    """Schedule each integration's Temporal workflow to start when a delivery is next due.
 
     Call this in the transaction that inserts the deliveries. Idempotent.
     """
@@ -288,7 +288,7 @@ async def release_sender(conn: Connection, integration_id: UUID) -> None:
 
 
 async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Return the ids of the given integrations that are active but have no delivery to send now."""
+    """Filter `integration_ids` to the integrations that are active but have no delivery to send now."""
     return await query.fetch_values(conn, _FIND_IDLE, list(integration_ids))
 
 
@@ -317,10 +317,11 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
     """Decide which events to combine into summary messages (digests) instead of sending them one by one.
 
-    Events with the same workspace, type and run are counted in fixed time windows. Once a window has too
-    many, further events go into its digest. Events from bulk actions always do.
+    Events with the same workspace, type and run are counted in fixed time windows. Once a window has too many
+    events, further ones go into its digest. Events from bulk actions always go into the digest.
 
-    Returns a dict that maps the id of each such event to the start time of its window.
+    The result has one entry for each event that goes into a digest. The key is the event's id, and the value
+    is the start time of its window.
     """
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:

@@ -21,7 +21,7 @@ MAX_WAITING: Final = 100
 class DueWatcher:
     """Wakes a waiting Temporal activity when its integration has another message to send.
 
-    Setting the event `stop` ends all waits.
+    All waits end when `stop` is set.
     """
 
     def __init__(self, pool: Pool, stop: asyncio.Event) -> None:

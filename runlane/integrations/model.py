@@ -112,8 +112,9 @@ def list_deliverable_types(kind: IntegrationKind) -> list[str]:
 
 
 def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[str, str]:
-    """Report the entries of an integration's event filter that match no event that it can receive.
+    """Report the useless entries of an integration's event filter.
 
+    An entry is useless if it matches none of the event types that this kind of integration can receive.
     Returns error messages keyed by the entry's position, such as `events.0`.
     """
     deliverable = list_deliverable_types(kind)
@@ -195,6 +196,6 @@ def should_disable(first_failure: datetime, last_failure: datetime) -> bool:
 
     The arguments are the times of its first and latest failure since its last success.
 
-    The limit is a duration rather than a count, so that a burst of failures cannot disable it.
+    The limit is a duration rather than a count, so that a burst of failures cannot disable the integration.
     """
     return last_failure - first_failure >= DISABLE_AFTER

@@ -1,5 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Listing an integration's past deliveries, resending them, and sending older events or a test message.
+"""Listing and resending an integration's past deliveries.
+
+This module also sends test messages, and events that occurred before the integration was created.
 
 Resending adds a new delivery row with the same event id, and leaves the original row unchanged. The functions
 that queue deliveries raise `integration.not_found` or `integration.disabled` if the integration is missing or
@@ -220,7 +222,7 @@ async def replay_delivery(
 async def replay_deliveries(
     conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
 ) -> ReplayResult:
-    """Send an integration's past deliveries again, starting from a given time, oldest first.
+    """Resend an integration's past deliveries that date from `since` or later, oldest first.
 
     If `state` is given, only deliveries in that state are resent. One call queues at most `MAX_REPLAY_SIZE`
     deliveries. Call again right away to queue the next batch: events that are still waiting to be sent are
@@ -241,10 +243,10 @@ async def replay_deliveries(
 async def backfill(
     conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
 ) -> ReplayResult:
-    """Queue past events for an integration that was created after they occurred, oldest first.
+    """Queue deliveries of events that occurred before the integration was created.
 
-    Each event is sent as a separate message. One call queues at most `filters.limit` events. Call again to
-    queue the next batch: events that were already queued or sent are skipped.
+    The oldest events are queued first, each as a separate message. One call queues at most `filters.limit`
+    events. Call again to queue the next batch: events that were already queued or sent are skipped.
 
     Raises:
         Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is

@@ -227,8 +227,8 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
 
     The caller must commit before sending the messages, and call `release_sender` when it stops sending.
 
-    Only one message is reserved if the integration needs its messages in order or has been failing. If the
-    receiver asked for a pause with `Retry-After`, only test messages are reserved until the pause ends.
+    If the integration requires ordered delivery or has been failing, messages are reserved one at a time. If
+    the receiver asked for a pause with `Retry-After`, only test messages are reserved until the pause ends.
 
     If the integration's secrets cannot be decrypted, the error is returned in the batch's `secrets_error`
     instead of being raised. The caller can then record it in the delivery log.
@@ -327,7 +327,7 @@ async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, er
 
 
 def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> list[Envelope]:
-    """Build the events that announce that a delivery to an integration succeeded or failed for good.
+    """Build the events that announce a delivery's final outcome: success or permanent failure.
 
     Returns an empty list for a test message, and for a delivery that will be retried.
     """

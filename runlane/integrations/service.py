@@ -104,7 +104,7 @@ async def create_integration(
     """Create an integration. The caller must have validated its configuration with `Transport.validate`.
 
     Raises:
-        Invalid: An event filter matches no event type (`integration.events`).
+        Invalid: An entry in the event filter matches no event type (`integration.events`).
         Conflict: `integration.duplicate`, `integration.too_many`.
         Unavailable: No encryption key is configured (`secret.no_key`).
     """
@@ -183,7 +183,7 @@ async def disable_integration(conn: Connection, ref: IntegrationRef, audit: Audi
 async def enable_integration(conn: Connection, ref: IntegrationRef, audit: AuditContext) -> IntegrationRow:
     """Enable an integration and reset its failure count.
 
-    Deliveries are sent to it one at a time until the first succeeds.
+    Deliveries are sent to it one at a time until one of them succeeds.
     """
     row = await get_integration(conn, ref, lock=True)
     if row.status != "disabled":

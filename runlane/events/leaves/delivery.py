@@ -2,7 +2,7 @@
 
 An event that reports a failed delivery is not sent to integrations, because sending it could fail too and
 cause an endless loop. The exception is `integration.sync.failed`. That event is emitted only when a finding
-could not be delivered, so it cannot trigger itself.
+could not be delivered. A failure to deliver the event itself therefore does not emit another one.
 """
 
 from typing import Final

@@ -48,7 +48,7 @@ class WorkspaceUpdated(Payload):
 
 
 class MemberPayload(Payload):
-    """A workspace member or invited user. The permission group is the one that they have after the event."""
+    """A workspace member or invited user. `group` is that person's permission group after the event."""
 
     member_id: UUID
     name: Text
@@ -100,7 +100,7 @@ class ToolPayload(ActionPayload):
 
 
 class WorkerCommandExecuted(ActionPayload):
-    """An operator drained, resumed, revoked or deleted a scan worker, or rotated its credential."""
+    """An operator drained, resumed, revoked or deleted a scan worker, or rotated the worker's credential."""
 
 
 class ReportPayload(ActionPayload):

@@ -67,7 +67,7 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """A scan was not started, although events matched the rule (trigger) that starts it automatically.
+    """Events matched a trigger (a rule that starts a scan automatically), but the scan was not started.
 
     `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
     is the type of a matching event, and `run_id` is a run that emitted such an event.

@@ -34,7 +34,7 @@ class IntegrationDelivered(IntegrationPayload):
 
 
 class IntegrationFailed(IntegrationPayload):
-    """An integration failed or was disabled because of errors."""
+    """Errors caused an integration to be disabled."""
 
     error: ErrorText | None
 
@@ -66,7 +66,10 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """An event consumer retried an event that it had given up on (a dead letter), successfully or not."""
+    """An event consumer retried an event that it had given up on (a dead letter).
+
+    `has_succeeded` says whether the retry succeeded.
+    """
 
     letter_id: UUID
     lane: str

@@ -34,7 +34,11 @@ class AssetUpdated(AssetPayload):
 
 
 class AssetStale(AssetPayload):
-    """Recent scans have not seen an asset, or have not seen some of its services, URLs or findings."""
+    """An asset, or some of its services, URLs or findings, became stale.
+
+    A record becomes stale when no recent scan has seen it. `includes_asset` is true if the asset itself
+    became stale.
+    """
 
     includes_asset: bool
     services: Count
@@ -89,7 +93,7 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A scan marked a finding as resolved, or reopened a finding because it appeared again."""
+    """A scan marked a finding as resolved, or detected a finding again and reopened it."""
 
     run_id: UUID | None = None
 

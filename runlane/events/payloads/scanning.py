@@ -103,9 +103,10 @@ class JobFailed(JobPayload):
 
 
 class JobRetried(JobPayload):
-    """A job will run again at `due_at` (RFC 3339), after a failed attempt or a manual rerun.
+    """A job will run again at `due_at` (RFC 3339), because an attempt failed or a user requested a rerun.
 
-    `retry_job_id` is the new job created by a rerun, and null after a failed attempt.
+    `retry_job_id` is the id of the new job that a rerun creates. It is null if the cause was a failed
+    attempt.
     """
 
     failures: Count
@@ -125,7 +126,11 @@ class JobReleased(JobPayload):
 
 
 class JobSkipped(JobPayload):
-    """A job never ran, because a dependency failed (`upstream_failed`) or it is excluded (`out_of_scope`)."""
+    """A job was skipped and never ran.
+
+    `reason` is `upstream_failed` if a dependency failed, or `out_of_scope` if the job is excluded from
+    scanning.
+    """
 
     reason: Text
 
@@ -186,7 +191,7 @@ class WorkerNetworkDisconnected(WorkerPayload):
 
 
 class WorkerTimedOut(WorkerPayload):
-    """A scan worker's jobs were taken away because it disconnected, stopped responding or stopped polling."""
+    """A scan worker disconnected, stopped responding or stopped polling, so its jobs were taken away."""
 
     reason: Literal["disconnected", "silent", "not_polling"]
 

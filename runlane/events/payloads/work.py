@@ -63,9 +63,9 @@ class WorkItemCancelled(WorkItemPayload):
 
 
 class WorkItemEmitted(WorkItemPayload):
-    """A custom event that a user's code published while processing a task in the work queue.
+    """A custom event that a user's code created while processing a work item (a task in the work queue).
 
-    The user's code chooses `name` and `data`. The event is published when the task completes.
+    The user's code chooses `name` and `data`. The event is published when the work item completes.
     """
 
     name: Text

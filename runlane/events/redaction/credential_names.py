@@ -1,7 +1,8 @@
-"""Deciding from a field's name whether it holds a credential or a hash.
+"""Deciding from a field's name whether the field holds a credential or a hash.
 
-Names are split into words, so `tokenizer` does not match `token`. A name such as `apiKeyId` or
-`passwordChangedAt` only describes a credential, as its last word shows, so such a field is not redacted.
+Names are split into words, so `tokenizer` does not match `token`. The last word can show that a field holds
+information about a credential rather than the credential itself. Such fields, for example `apiKeyId` and
+`passwordChangedAt`, are not redacted.
 
 Source: event bridge specification, "Redaction happens at the producer".
 """

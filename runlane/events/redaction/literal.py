@@ -1,8 +1,8 @@
 """Extra rules for strict redaction mode, which prefers hiding harmless data to missing a credential.
 
-A field counts as a credential if its name contains a word such as `token` anywhere, as in `tokenizer`. Any 40
-characters without a delimiter are masked, even a hash. Only Runlane's own ids are exempt. These rules follow
-the wording of the specification literally.
+A field counts as a credential if its name contains a word such as `token` anywhere, as in `tokenizer`. Any
+sequence of 40 or more characters without a delimiter is masked, even a hash. Only Runlane's own ids are
+exempt. These rules follow the wording of the specification literally.
 
 Source: event bridge specification, "Redaction happens at the producer".
 """

@@ -215,8 +215,8 @@ class _Scrubber:
     def visit(self, value: object, hash_depth: int, field: str | None = None) -> Scrubbed:
         """Return a copy of `value` without credentials. `field` is the value's key, if it is in a mapping.
 
-        While `hash_depth` is positive, hexadecimal strings are taken for hashes and are not masked. A field
-        with a name such as `sha256` makes it positive, and each nested mapping reduces it by one.
+        While `hash_depth` is positive, hexadecimal strings are treated as hashes and are not masked. A field
+        with a name such as `sha256` makes `hash_depth` positive, and each nested mapping reduces it by one.
         """
         if not isinstance(value, _BUILT_IN_CONTAINERS):
             if isinstance(value, str):

@@ -100,8 +100,8 @@ def is_hexadecimal(text: str) -> bool:
 def looks_random(word: str, is_hash: bool) -> bool:
     """Return whether a long word looks like a credential rather than a number, hash or readable name.
 
-    A hexadecimal word could be either a hash or a credential. It counts as a credential unless `is_hash` is
-    true or all its digits are decimal.
+    A hexadecimal word could be either a hash or a credential. It counts as a credential only if `is_hash` is
+    false and the word contains at least one letter.
     """
     if _HEX.fullmatch(word):
         return not (is_hash or word.isdecimal())

@@ -46,7 +46,7 @@ def is_anything(_value: str) -> bool:
 
 
 def is_unusual(value: str) -> bool:
-    """Return whether a value looks like a password, such as `hunter2` or `p@ssword`, not an ordinary word."""
+    """Return whether a value looks like a password (`hunter2`, `p@ssword`) rather than an ordinary word."""
     if len(value) < _MIN_SECRET_LENGTH or _is_ordinary(value):
         return False
     has_mixed_part = any(

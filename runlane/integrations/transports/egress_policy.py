@@ -113,7 +113,8 @@ def check_port(port: int) -> None:
 def _split_url(url: str) -> SplitResult:
     if len(url) > MAX_URL_LENGTH or not _PRINTABLE.fullmatch(url) or "\\" in url:
         raise ForbiddenEndpoint(
-            f"The URL must have at most {MAX_URL_LENGTH} ASCII characters, without spaces or backslashes."
+            f"The URL must have at most {MAX_URL_LENGTH} characters. It may contain only printable ASCII "
+            "characters, and no spaces or backslashes."
         )
     try:
         parts = urlsplit(url)
@@ -129,7 +130,10 @@ def _split_url(url: str) -> SplitResult:
 
 
 def _parse_server(url: str) -> tuple[str, int] | None:
-    """Return `(host, port)` from a server URL, or None if either is unknown or the URL has several hosts."""
+    """Return `(host, port)` from a server URL.
+
+    Returns None if the host or the port is unknown, or if the URL has several hosts.
+    """
     parts = urlsplit(url if "//" in url else f"//{url}")
     try:
         port = parts.port or SCHEMES.get(parts.scheme)
