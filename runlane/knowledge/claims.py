@@ -159,10 +159,10 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
 
 
 async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
-    """Reject an updated advisory whose affected versions cannot be parsed, if the earlier ones could be.
+    """Raise `MalformedDocument` if an update replaces an advisory's version range with an unparsable one.
 
     Accepting the update would discard the earlier range of affected versions, so vulnerable services would
-    look safe. Raises `MalformedDocument`.
+    look safe.
     """
     missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
         (each.subject, each.product)
@@ -193,8 +193,8 @@ async def _write_claims(
 ) -> list[UUID]:
     """Store the statements extracted from a document, such as "CVE-2024-1234 has high severity".
 
-    A repeated statement is stored once, citing its first occurrence. Returns, for each stored statement, the
-    ID of the fact that it is about (here, the severity of that CVE).
+    A repeated statement is stored once, citing its first occurrence. Each statement gives a value for one
+    fact, such as the severity of CVE-2024-1234. Returns the ID of that fact for each stored statement.
     """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:

@@ -100,9 +100,10 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Record that a file or URL was submitted to the knowledge base again, and update its columns.
+    """Record that a file or URL was submitted to the knowledge base again.
 
-    `values` has the new column values. Errors from earlier submissions no longer show in its status.
+    `values` has new column values for the source's row. The source's status stops showing the errors of
+    earlier submissions.
     """
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
@@ -126,7 +127,7 @@ async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) 
 
 
 async def store_content(session: Session, source_id: UUID, content: bytes) -> UUID:
-    """Store `content` as the latest document of a file or URL, and return the document's ID."""
+    """Store `content` as the latest version (document) of a file or URL. Return the document's ID."""
     statement = (
         insert(docs)
         .values(

@@ -80,7 +80,10 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
 
 
 async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
-    """Download a document, following only redirects to allowed addresses. See `read_body` for the errors."""
+    """Download a document. A redirect is followed only if `policy` allows its destination.
+
+    See `read_body` for the errors.
+    """
     try:
         async with network_deadline("The server", DOWNLOAD_TIMEOUT_S), open_client(policy, ca_file) as client:
             for _ in range(MAX_REDIRECTS + 1):
@@ -90,5 +93,5 @@ async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
                         return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
                     url = urldefrag(urljoin(url, response.headers["location"])).url
     except (ForbiddenEndpoint, DeliveryRejected) as error:
-        raise PermanentError(f"Runlane may not download this URL. {error}", code="knowledge.uri") from None
+        raise PermanentError(f"Downloading this URL is not allowed. {error}", code="knowledge.uri") from None
     raise PermanentError(f"The server redirected more than {MAX_REDIRECTS} times.", code=_CODE)

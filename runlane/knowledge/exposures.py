@@ -183,7 +183,7 @@ WHERE run_id = $1 GROUP BY workspace_id
 
 
 async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Check which services on the targets of a scan run have a vulnerable version, and record them."""
+    """Record which services run a vulnerable version. Only the targets of this scan run are checked."""
     for workspace_id, target_ids in await conn.fetch(_RUN_TARGETS, run_id):
         await refresh(conn, workspace_id, target_ids)
 

@@ -90,8 +90,8 @@ def find_subjects(text: str, pack: Pack) -> set[str]:
 def find_products(text: str, pack: Pack) -> set[str]:
     """Return the canonical names of the known products that a text mentions.
 
-    The set also contains an empty string if the text mentions a different product with a similar name, such
-    as NGINX Plus for nginx.
+    If the text mentions a lookalike of a known product, the set also contains an empty string. For example,
+    NGINX Plus is a lookalike of nginx: it has a similar name but is a different product.
     """
     for pattern in pack.lookalikes:
         text = compile_pattern(pattern).sub("\0", text)
@@ -233,9 +233,10 @@ class _ProseReader:
         )
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return the text after a matched version number if it changes the meaning, or else "".
+        """Return any text after a matched version number that shows that the match is incomplete.
 
-        For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`.
+        For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`. Returns "" if
+        there is no such text.
         """
         # `explained` has the offsets of versions that were extracted separately and need no warning.
         end = match.end("value")
@@ -374,10 +375,11 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
 
 
 def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
-    """Remove the versions that contain a fix from a range of vulnerable versions.
+    """Return the range `affected` without the versions that are already fixed.
 
-    For example, take "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+". The fix 1.26.2 removes itself and all
-    later 1.26.x versions. If the range has no upper bound, as in "since 1.5", it ends at the highest fix.
+    For example, take "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+". Version 1.26.2 and all later 1.26.x
+    versions are removed. A range without an upper bound, such as "since 1.5", is also cut off at the highest
+    version in `fixes`.
     """
     cleared = [
         f">={fix} <={fix.rpartition('.')[0]}.*" for fix in fixes if re.fullmatch(r"\d+(\.\d+){2,}", fix)

@@ -57,7 +57,7 @@ def parsing(cpu_limit: timedelta = MAX_PARSE_CPU) -> Iterator[None]:
 def _require_format(document: ops.LoadedDocument) -> DocumentFormat:
     if document.format is None:
         raise MalformedDocument(
-            f"The format of {document.uri} has not been recognized. Add it again in a supported format."
+            f"The format of {document.uri} is unknown. Convert it to a supported format and add it again."
         )
     return document.format
 
@@ -231,7 +231,7 @@ async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
 
 @handler(kinds.FRESHNESS_SWEEP)
 async def freshness_sweep(context: HandlerContext[payloads.WholeWorkspace]) -> None:
-    """Flag the facts that no document has confirmed recently, and download documents from URLs again."""
+    """Flag the facts that no document has confirmed recently. Then download the source URLs again."""
     context.commit(ops.SWEEP_FRESHNESS, context.item.payload)
 
 

@@ -49,7 +49,7 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return an identical document that has already been processed, or None if `doc` needs processing."""
+    """Return a processed document with the same content as `doc`, or None if `doc` needs processing."""
     # The duplicate must have the same publisher and rank, and be processed at least as far as `doc` would be.
     # If the source of `doc` has an older document in use, duplicates from other sources do not count, because
     # `doc` must still replace that older document.
@@ -202,7 +202,7 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
         raise not_found(
             "node",
             node_id,
-            f"Plan {artifact.id}, which lists the document sections to read, does not include this node. "
+            f"This document section (node) was not selected for fact extraction in plan {artifact.id}. "
             "Check the work item's `plan_id` and `doc_node_id`.",
         )
     node = await session.get(nodes, Node, "node", node_id)

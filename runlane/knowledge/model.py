@@ -68,10 +68,11 @@ class IngestMode(StrEnum):
 
 
 class SourceRank(StrEnum):
-    """How far the publisher of an advisory is trusted when documents disagree, from most to least.
+    """The level of trust in an advisory's publisher, which matters when documents disagree.
 
-    A CVE record can have several publishers. The organization that assigned the CVE ID (the CNA) ranks as a
-    vendor, and organizations that added data later (ADPs) rank as analysts.
+    The members are listed from most to least trusted. A CVE record can have several publishers. The
+    organization that assigned the CVE ID (the CNA) ranks as a vendor, and organizations that added data later
+    (ADPs) rank as analysts.
     """
 
     VENDOR = "vendor"
@@ -197,7 +198,8 @@ class Question:
 class DocumentTopic:
     """The advisory ID (`subject`) and the software product that a document is about.
 
-    A field is empty unless the document names exactly one.
+    `subject` is empty unless the document names exactly one advisory ID. `product` is empty unless it names
+    exactly one product.
     """
 
     subject: str = ""

@@ -1,6 +1,6 @@
-"""The operations, such as loading a document, that knowledge base handlers request from the queue worker.
+"""The operations that the queue worker runs for knowledge base handlers, such as loading a document.
 
-The handlers run in child processes without database access, so the worker runs these on their behalf.
+The handlers cannot run these themselves, because they are in child processes without database access.
 `runlane.knowledge.worker` registers the implementations.
 """
 

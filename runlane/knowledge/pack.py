@@ -189,7 +189,7 @@ class Pack(StrictModel):
 
     @cached_property
     def aliases(self) -> dict[str, str]:
-        """The canonical product names, keyed by each of their normalized alternative names."""
+        """A mapping from each normalized product name or alias to the product's canonical name."""
         return {
             normalize_product(alias): name
             for name, product in self.products.items()
@@ -229,7 +229,7 @@ class Pack(StrictModel):
             )
         if product and not predicate.per_product:
             raise ValueError(
-                f"The fact {name!r} does not depend on a software product. Leave out the product"
+                f"The fact {name!r} applies to a whole advisory, not to one product. Leave out the product"
             )
         if predicate.type == "range":
             return str(VersionRange.parse(value, self.scheme(product)))

@@ -147,7 +147,7 @@ async def _apply(session: Session, patch: Patch) -> set[UUID]:
 
 
 async def _resolve(session: Session, kind: claims.NameType, name: str) -> str:
-    """Return the canonical name of a product or subject (such as a CVE) that the knowledge base knows."""
+    """Return the canonical name of a product or subject (such as a CVE). Raise `NotFound` if unknown."""
     normal = name.upper() if kind == "subject" else session.pack.find_product(name) or normalize_product(name)
     resolved = (await claims.resolve_names(session, kind, [normal]))[normal]
     is_in_pack = kind == "product" and resolved in session.pack.products

@@ -16,8 +16,9 @@ from runlane.knowledge.pack import load_pack
 def triage(document: LoadedDocument) -> Triage:
     """Detect a document's format, and decide whether to skip it, make it searchable or also extract facts.
 
-    The mode that the user requested takes precedence over the default for the format. A document is only made
-    searchable if no facts can be extracted without the language model and too few of today's tokens are left.
+    The mode that the user requested takes precedence over the default for the format. Fact extraction is left
+    out if it would depend entirely on the language model and today's remaining tokens would not cover it. The
+    document is then still made searchable.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
@@ -64,8 +65,8 @@ def plan(revision: LoadedRevision) -> Plan:
     The language model is used only if the token budget covers all sections that need it.
 
     Raises:
-        MalformedDocument: Too many sections were selected, or the document would replace an earlier version
-            but mentions no advisory, which suggests that it is an error page.
+        MalformedDocument: Too many sections were selected. Also raised for a new version of a document that
+            mentions no advisory, because it is probably an error page.
     """
     environment, pack = revision.environment, load_pack(revision.environment.pack)
     topic = extraction.find_topic(list(revision.nodes.values()), pack)

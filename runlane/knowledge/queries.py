@@ -42,7 +42,7 @@ from runlane.work.states import WorkStatus
 class SourceRow:
     """A file or URL in the knowledge base, and the outcome of its latest processing.
 
-    `claims` is the number of statements extracted from it that are in effect.
+    `claims` counts the statements that were extracted from this source and are still in effect.
     """
 
     id: UUID

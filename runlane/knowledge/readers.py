@@ -238,10 +238,10 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Record the vulnerable versions and the fixed versions that were collected for each product.
+        """Add statements for the version ranges and fixes that have been collected for each product.
 
-        A "fixed" version is ignored if it is also listed as vulnerable. `at` is the place in the JSON
-        document to cite as the source of the vulnerable versions.
+        A fix is left out if its version lies in a vulnerable range. `at` is the JSON value that the
+        statements about vulnerable ranges cite as their evidence.
         """
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
@@ -371,7 +371,7 @@ def _join_split_ranges(entries: Json) -> list[Json]:
 
 
 def _without_product_name(text: str, product: str, pack: Pack) -> str:
-    """Reduce `Apache HTTP Server 2.4.49` or `nginx versions before 1.4` to the part after the name."""
+    """Remove a leading product name from `text`: `Apache HTTP Server 2.4.49` becomes `2.4.49`."""
     words = text.split()
     for count in range(min(len(words), 5), 0, -1):
         if pack.find_product(" ".join(words[:count])) == product:

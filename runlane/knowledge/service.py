@@ -109,9 +109,9 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Process a file or URL more fully, both now and whenever its content changes.
+    """Raise the processing level of a file or URL to `mode`, for its current and future content.
 
-    The `mode` `retrieval` makes it searchable, and `graph` also extracts facts from it.
+    The level `retrieval` makes the content searchable. The level `graph` also extracts facts from it.
 
     Raises:
         NotFound: The source does not exist.

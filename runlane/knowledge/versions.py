@@ -125,7 +125,7 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
             high = min(high, _bound(version, scheme, is_after=operator != "<"))
     if low >= high:
         raise ValueError(
-            f"the range {text[:80]!r} contains no version, because its bounds exclude each other"
+            f"the range {text[:80]!r} is empty: no version satisfies both its lower and upper bound"
         )
     return low, high
 
@@ -148,10 +148,10 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
 
 
 def _next_branch(fix: str, next_fix: str) -> str:
-    """Return the first version of the release branch that follows the branch of version `fix`.
+    """Return the first version of the next release branch after the one that contains version `fix`.
 
-    `next_fix` shows which part of the number identifies a branch. For `fix` 8.5.13, the result is 9.0 if
-    `next_fix` is 9.1.6, and 8.6.0 if it is 8.7.2.
+    The first component in which `fix` and `next_fix` differ is taken to identify the branch. For example,
+    8.5.13 and 9.1.6 give 9.0, whereas 8.5.13 and 8.7.2 give 8.6.0.
     """
     numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
     for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):

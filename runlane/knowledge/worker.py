@@ -1,4 +1,4 @@
-"""Registration, in the queue worker, of the operations that the knowledge base's handlers call."""
+"""Setup of the queue worker, so that it can run operations on behalf of the knowledge base's handlers."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -1,4 +1,4 @@
-"""Fictitious security advisories for the test network, and the services that they make vulnerable."""
+"""Fictitious security advisories for the test network, and the test services that they affect."""
 
 from pathlib import Path
 from typing import Final

@@ -19,7 +19,7 @@ _VALID_FOR = timedelta(days=90)
 
 
 class CertificateFactory:
-    """An issuer of test certificates whose validity is relative to `now`."""
+    """An issuer of test certificates. Their start and expiry dates are calculated from `now`."""
 
     def __init__(self, now: datetime) -> None:
         self._now = now

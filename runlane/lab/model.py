@@ -202,7 +202,7 @@ class Scenario:
         return replace(self, machines=machines, zones=zones)
 
     def machine(self, host: int) -> Machine:
-        """Return the test machine with this number, or one without open ports if the number is not in use."""
+        """Return test machine number `host`. For an unused number, return a machine with no open ports."""
         return next((machine for machine in self.machines if machine.host == host), Machine(host, ()))
 
 

@@ -38,7 +38,10 @@ class OpenTransaction:
 
 
 async def oldest_transaction(conn: Connection) -> OpenTransaction | None:
-    """Return the oldest open transaction of another session that this role can see, or None."""
+    """Return the oldest transaction that is open in another session, or None if there is none.
+
+    Only transactions that are visible to this connection's role are considered.
+    """
     return await query.fetch_optional(conn, _OLDEST, OpenTransaction)
 
 

@@ -96,11 +96,11 @@ async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Retry jobs whose results could not be added to the inventory, and return the ids of those jobs.
+    """Run jobs again if adding their results to the inventory failed. Return the original jobs' ids.
 
-    Each job is copied to a new pending job, which keeps the failure count. The copy joins the same step of
-    the same scan run, or a new run if that step has finished. Jobs of cancelled runs and steps are skipped. A
-    job is never copied twice, because the original is marked as no longer retryable.
+    Each job is copied to a new pending job, which inherits the failure count. If the original's step is still
+    open, the copy is added to that step. Otherwise it is added to a new scan run. Jobs of cancelled runs and
+    steps are skipped. A job is never copied twice, because the original is marked as no longer retryable.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -196,16 +196,19 @@ WHERE id IN (
 
 
 async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find unfinished scan runs with jobs that are due too far in the future, as after a clock jump."""
+    """Find unfinished scan runs that have a job whose due time is implausibly far in the future.
+
+    A jump of the database's clock can cause such a due time.
+    """
     # Uses the indexes job_histories_open and jobs_dispatchable.
     return await query.fetch_values(conn, _FIND_FAR_FUTURE, after, limit)
 
 
 async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Repair jobs that a clock jump made due far in the future, and return the ids of their runs.
+    """Reset the due time of these runs' jobs to now if it is implausibly far in the future.
 
-    The jobs become due now. Jobs that are waiting for the end of a no-scan period (blackout window) are left
-    alone.
+    A jump of the database's clock can cause such a due time. Jobs that are waiting for the end of a no-scan
+    period (blackout window) are left alone. Returns the ids of the runs whose jobs were changed.
     """
     workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     window_ends = [
@@ -222,9 +225,10 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Repair queued requests to Temporal that a clock jump made due far in the future.
+    """Reset the due time of queued Temporal requests to now if it is implausibly far in the future.
 
-    Up to `limit` requests become due now. Returns how many were changed.
+    A jump of the database's clock can cause such a due time. Changes at most `limit` requests, and returns
+    how many it changed.
     """
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
@@ -339,7 +343,7 @@ async def repeat_nudges(conn: Connection, limit: int) -> int:
     """Resend the "reload your state" signal to workflows that have not acted on it in time.
 
     Returns the number of signals queued. A workflow is skipped if the earlier signal is still waiting to be
-    sent. At most `limit` workflows of scan runs are signaled, and at most `limit` of their child workflows.
+    sent. One call signals at most `limit` scan run workflows and at most `limit` child workflows.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -359,9 +363,10 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Signal the workflows that are waiting for jobs on a lost scan worker, so that they recover the jobs.
+    """Find jobs whose scan worker was lost, and signal their workflows to recover them.
 
-    Returns the number of signals queued.
+    A worker is lost if it is offline, revoked or deleted, or if it has registered again since it took the
+    jobs. Returns the number of signals queued.
     """
     # Uses the index jobs_dispatched.
     rows = await conn.fetch(_UNOWNED, limit)
@@ -375,7 +380,7 @@ async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]
 
 
 async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
-    """Return the runs that have unfinished jobs in these batches."""
+    """Return the ids of the scan runs that own the unfinished jobs of the job batches `dispatch_ids`."""
     unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
     return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
 

@@ -126,8 +126,8 @@ async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) ->
 async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
     """Delete the jobs in `job_ids` that finished more than `days` days ago, and return their ids.
 
-    Their attempts and error logs are deleted too. When a finished run has no jobs left, its `jobs_pruned_at`
-    is set, which hides it from lists of runs.
+    The jobs' attempts and error logs are deleted too. When a finished run has no jobs left, its
+    `jobs_pruned_at` is set, which hides the run from lists of runs.
     """
     old = delete(jobs).where(query.any_of(jobs.c.id, job_ids), jobs.c.completed_at < _cutoff(days))
     rows = await query.fetch_records(conn, old.returning(jobs.c.id, jobs.c.run_id))
@@ -200,10 +200,10 @@ async def prune_rows(conn: Connection, rule: PruneRule, limit: int) -> int:
 
 
 async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find the stored scanner output of jobs that is older than `days` days and no longer needed.
+    """Find stored job results that are more than `days` days old and no longer needed.
 
-    Output is still needed while the job attempt that produced it is running. It is also needed if adding it
-    to the inventory failed and can be retried.
+    A result is still needed while the job attempt that produced it is running. It is also needed if it could
+    not be added to the inventory and a retry is still possible.
     """
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))

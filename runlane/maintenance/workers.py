@@ -91,8 +91,8 @@ _NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM u
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
     """Find scan workers that appear to have stopped polling Temporal for jobs.
 
-    A worker is returned if it has not polled for `poll_s` seconds although it has free capacity and jobs are
-    waiting, or if an earlier check marked it as `not_polling`.
+    Such a worker has free capacity and jobs waiting for it, but has not polled for `poll_s` seconds. Workers
+    that an earlier check marked as `not_polling` are returned too.
     """
     # Uses the index dispatches_queued.
     return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)

@@ -75,7 +75,8 @@ class Feed(Protocol):
     async def get_range(self, conn: Connection) -> FeedRange:
         """Return the range of sequence numbers of the events or notifications that are still stored.
 
-        The numbers are shared by all workspaces, so `conn` must not be limited to one by row-level security.
+        All workspaces share one sequence, so row-level security must not restrict `conn` to a single
+        workspace.
         """
 
     async def read(

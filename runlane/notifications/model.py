@@ -106,7 +106,10 @@ class Audience:
 
 
 def with_default_rule(rules: Sequence[RoutingRule]) -> tuple[RoutingRule, ...]:
-    """Return `rules` preceded by the built-in notification rule, unless one of them is named `default`."""
+    """Return `rules` with the built-in notification rule added at the front.
+
+    A rule named `default` replaces the built-in rule, so `rules` is returned unchanged if it has one.
+    """
     is_replaced = any(rule.name == DEFAULT_RULE for rule in rules)
     return tuple(rules) if is_replaced else (RoutingRule(DEFAULT_RULE), *rules)
 
@@ -162,15 +165,18 @@ def digest_key(event: BusEvent) -> str:
 
 
 def get_cause(event: BusEvent) -> str | None:
-    """Return the bulk action, such as cancelling a run, that caused an event, or None if there is none."""
+    """Return the bulk action that caused an event, or None if no bulk action did.
+
+    An example is the cancellation of a run, which causes an event for each of its jobs.
+    """
     return event.envelope.attributes.get("cause")
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
-    """Return how many events, from the start of `events`, can be handled within `max_rows` notifications.
+    """Return how many of the first `events` can be handled by creating at most `max_rows` notifications.
 
-    The first event is always counted, even if it exceeds the limit. `sizes` has the number of recipients in
-    each workspace.
+    The first event is always counted, even if it alone needs more. `sizes` maps each workspace to its number
+    of recipients.
     """
     # An event that is added to an existing summary notification creates no rows.
     if len(events) * max(sizes.values(), default=0) <= max_rows:

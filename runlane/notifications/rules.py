@@ -157,7 +157,10 @@ async def get_oldest_rule_times(conn: Connection, workspace_ids: Collection[UUID
 
 
 async def list_rules(conn: Connection, workspace_id: UUID) -> list[RuleRow]:
-    """List rules by name, preceded by the built-in default rule unless the workspace has replaced it."""
+    """List a workspace's notification rules, sorted by name.
+
+    The built-in default rule comes first, unless the workspace has replaced it.
+    """
     rules = await query.fetch_all(conn, _RULES, RuleRow, workspace_ids=[workspace_id])
     return rules if any(rule.name == DEFAULT_RULE for rule in rules) else [RuleRow(DEFAULT_RULE), *rules]
 

@@ -239,8 +239,8 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
 async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
     """Return the events that might cause a notification, as a quick check before the rules are evaluated.
 
-    An event is kept if it is severe enough for the built-in default rule, or if its workspace already had a
-    custom rule when it occurred.
+    An event is kept if it is severe enough for the built-in default rule. It is also kept if its workspace
+    has a custom rule that was created before the event.
     """
     since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
     default_severities = severities_from(DEFAULT_MIN_SEVERITY)

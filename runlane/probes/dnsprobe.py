@@ -165,8 +165,8 @@ class _ZoneScan:
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
 
-        Two kinds of name need a separate DNS lookup: names that are delegated to other servers, and names
-        that an earlier scan found but that are missing from a complete transfer.
+        Names that are delegated to other DNS servers are looked up separately. If the transfer is complete,
+        names from earlier scans that it does not contain are also looked up.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
@@ -179,10 +179,10 @@ class _ZoneScan:
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
-        """Try each word as a subdomain, as in `mail.example.com`, and return the names that exist.
+        """Try each word as a subdomain (`mail` gives `mail.example.com`), and return the names that exist.
 
-        A wildcard DNS record makes every name resolve. Names that resolve only because of the wildcard are
-        left out, except for one, so that the host behind the wildcard is still scanned.
+        A wildcard DNS record makes every name resolve, so names that resolve only through it are left out.
+        One name that matches the wildcard is added, so that the host it points to is still scanned.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

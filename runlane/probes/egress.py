@@ -50,7 +50,7 @@ class Egress:
         return await self.choose_address(addresses, target.port) if addresses else None
 
     async def choose_address(self, addresses: Sequence[str], port: int | None) -> str:
-        """Return the first of a host's addresses on which the port is open, or else its first address."""
+        """Return the first of `addresses` on which `port` is open. Fall back to `addresses[0]`."""
         if port is not None and len(addresses) > 1:
             for address in addresses[:_MAX_ADDRESS_ATTEMPTS]:
                 with suppress(OSError), await self.connect(address, port, _ADDRESS_ATTEMPT_TIMEOUT_S):

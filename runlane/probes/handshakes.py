@@ -1,4 +1,4 @@
-"""TLS handshakes that reveal the server's certificate and protocol version even if they fail.
+"""TLS handshakes that reveal the server's certificate and protocol version even if the handshake fails.
 
 The `ssl` module hides the certificate of a failed handshake, and OpenSSL builds omit old protocol versions.
 This module therefore also reads the server's unencrypted messages itself (RFC 5246, sections 6.2 and 7.4).
@@ -145,7 +145,8 @@ def _vector(data: bytes, length_bytes: int = 2) -> bytes:
 def _parse_messages(data: bytes) -> tuple[dict[int, bytes], bool]:
     """Parse the unencrypted TLS handshake messages that a server has sent so far.
 
-    Returns the complete messages by type, and a flag that is true if no further ones can follow.
+    Returns `(messages, has_ended)`. `messages` has the complete messages, keyed by type. `has_ended` is true
+    if no further unencrypted messages can follow.
     """
     stream, offset, has_ended = bytearray(), 0, False
     while not has_ended and len(data) > offset + 5:

@@ -173,7 +173,7 @@ async def _request(sock: socket.socket, command: bytes, pattern: re.Pattern[byte
             reply += data
             if match := pattern.search(reply):
                 return match[0]
-    raise ConnectionError("The service sent no valid reply to the security check's command.")
+    raise ConnectionError("The security check sent a command to the service but got no valid reply.")
 
 
 def _raise_if_temporary(reply: bytes) -> None:

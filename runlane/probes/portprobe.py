@@ -34,9 +34,11 @@ _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS}
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Scan the TCP ports of the job's IP address or, if it has none, of its host's allowed addresses.
+    """Scan the TCP ports of the job's target.
 
-    A refused connection proves that a port is closed. A port that does not respond is inconclusive.
+    If the target specifies an IP address, that address is scanned. Otherwise the host name is resolved, and
+    up to `MAX_ADDRESSES` of its allowed addresses are scanned. A refused connection proves that a port is
+    closed. A port that does not respond is inconclusive.
     """
     ports = _select_ports(job)
     concurrency = job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, MAX_CONCURRENCY)

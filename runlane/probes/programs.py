@@ -1,6 +1,7 @@
-"""The entry point of a parent process that imports all built-in scanners once, then forks to run each.
+"""The entry point for running the built-in scanners in forked processes.
 
-Importing this module starts no threads and opens no files, so it is safe to fork afterwards.
+A parent process imports all scanners once, and then forks whenever one is to be run. Importing this module
+starts no threads and opens no files, so it is safe to fork afterwards.
 """
 
 import os

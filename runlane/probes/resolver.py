@@ -121,7 +121,7 @@ class ZoneTransfer:
 
     @property
     def has_records(self) -> bool:
-        """Whether the zone transfer returned more than the SOA record, which is public anyway."""
+        """Whether the zone transfer returned any record other than SOA. The SOA record is always public."""
         return any(kind != "SOA" for records in self.names.values() for kind in records)
 
     def delegations(self) -> frozenset[str]:

@@ -101,7 +101,11 @@ class WebResponse:
 
     @cached_property
     def text(self) -> str:
-        """The body, decoded by its byte order mark, declared charset or content. Never raises."""
+        """The body as text. Invalid bytes are replaced, so this never raises.
+
+        The encoding is taken from the byte order mark or the declared charset, or is guessed from the
+        content.
+        """
         return self.body.decode(self._choose_codec(), errors="replace")
 
     @cached_property

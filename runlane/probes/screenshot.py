@@ -1,7 +1,7 @@
 """Screenshots of web services, taken by the system's Chromium under Playwright's control.
 
-The jobs of a batch share one browser, but each has its own browser context. Its connections pass through a
-proxy that blocks the hosts that the job may not contact.
+The jobs of a batch share one browser, but each job has its own browser context. A job's connections pass
+through a proxy, which blocks the hosts that the job may not contact.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ _HOST_ERROR: Final = re.compile(r"ERR_(?:INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|NE
 
 
 class NoScreenshot(Exception):
-    """An error for a web page that cannot be displayed, so that retrying its screenshot would not help."""
+    """An error for a web page that cannot be displayed. Retrying the screenshot would not help."""
 
 
 class SharedBrowser:

@@ -185,9 +185,9 @@ class _Checker:
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
         """Request a URL, retrying once if the server closes the connection without responding.
 
-        If the server closes the connection again, it is assumed to block this URL on purpose, and an empty
-        response is returned. Login attempts are not retried, nor are requests to a server that answers no
-        other path.
+        If the retry is closed too, the server is assumed to block this URL on purpose, and an empty response
+        is returned. Login attempts are never retried. There is also no retry if the server fails to serve
+        other paths.
         """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)

@@ -1,8 +1,8 @@
 """A breadth-first crawler for one website, starting from its root, robots.txt and sitemap.xml.
 
 Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form is requested
-without form data. Some URLs are reported without being requested: those of other forms, excluded paths and
-links that change state, such as a logout link.
+without form data. Three kinds of URL are reported but never requested: the URLs of non-GET forms, URLs with
+an excluded path, and links that change state, such as a logout link.
 """
 
 import asyncio
@@ -232,7 +232,10 @@ def find_links(response: WebResponse) -> list[Link]:
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str]:
-    """Return the subdomains of `domain` that these HTTP responses link to, except the site's own host."""
+    """Return the subdomains of `domain` that appear in the headers or bodies of these HTTP responses.
+
+    The host of the first response is left out.
+    """
     if domain is None:
         return []
     names = {

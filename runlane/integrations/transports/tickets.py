@@ -198,8 +198,7 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
 def _build_content(message: OutboundMessage) -> TicketContent:
     if message.digest_count != 1:
         raise DeliveryRejected(
-            "This message summarizes several findings, so it cannot become a ticket, which describes only "
-            "one."
+            "This message summarizes several findings, but a ticket can describe only one finding."
         )
     body, payload = message.body, message.body.get("payload")
     fields = payload if isinstance(payload, Mapping) else {}

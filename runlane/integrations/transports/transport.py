@@ -35,10 +35,10 @@ class DeliveryRejected(Refused):
 
 
 class EndpointGone(Refused):
-    """An error for an endpoint that reports that it no longer exists. Its integration must be disabled.
+    """The endpoint reported that it no longer exists, so its integration must be disabled.
 
-    `excerpt` is the start of the response body. It is separate from the error message because some users may
-    read error messages but not response bodies.
+    `excerpt` is the start of the response body. It is kept out of the error message, because some users have
+    permission to read error messages but not response bodies.
     """
 
     default_code = "integration.gone"
