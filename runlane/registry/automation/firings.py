@@ -198,7 +198,10 @@ async def list_firings(
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of schedules that missed a start time by too much to start a late run."""
+    """Return one page of ids of overdue schedules.
+
+    A schedule is overdue if it missed a start time and it is now too late to start that run.
+    """
     # Uses the index schedules_expected.
     return await query.fetch_values(conn, _OVERDUE, after, limit)
 
@@ -257,9 +260,10 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Start a schedule's scans late, for recent start times at which Temporal did not trigger it.
+    """Start the scans that a schedule recently missed because Temporal did not trigger it.
 
-    If `is_paused_in_temporal` is true, the times are recorded as missed instead. Idempotent.
+    If `is_paused_in_temporal` is true, no scan starts, and the schedule's history gets a "missed" entry for
+    each start time. Idempotent.
     """
     lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
     schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)

@@ -210,7 +210,7 @@ def _parse_field(
         if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
             raise ValueError(
                 f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}. "
-                "A range must go from low to high, and a step must be at least 1."
+                "A range must go from low to high, and a /step must be at least 1."
             )
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))
@@ -248,7 +248,10 @@ def _has_day(calendar: Calendar, day: date) -> bool:
 def _first_in_hour(
     calendar: Calendar, zone: ZoneInfo, day: date, hour: int, after: datetime
 ) -> datetime | None:
-    """Return the first scheduled time in a local hour that is later than `after`, in UTC, or None."""
+    """Return the first scheduled time that is later than `after` and falls in `hour` of `day`, or None.
+
+    `day` and `hour` are local to `zone`. The result is in UTC.
+    """
     folds = (0, 1) if calendar.is_hourly else (0,)
     times = (time(hour, minute, fold=fold) for fold in folds for minute in calendar.minutes)
     moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in times}

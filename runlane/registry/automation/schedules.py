@@ -134,7 +134,7 @@ async def update_schedule(
 
     Raises:
         NotFound: `schedule.not_found`.
-        Stale: `etag.stale` if it has changed since the caller read it.
+        Stale: `etag.stale` if the schedule has changed since the caller read it.
         Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
             field.
         Conflict: `schedule.duplicate`.

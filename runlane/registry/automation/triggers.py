@@ -104,7 +104,7 @@ WHERE {TRIGGER_EVENT_SQL} = dequeued.event
 
 
 async def create_trigger_commands(conn: Connection) -> None:
-    """Schedule a scan run to start for each group of queued events that trigger the same scan. Idempotent.
+    """Group the queued events by the scan that they trigger, and schedule one run per group. Idempotent.
 
     The run is due `DEBOUNCE_S` seconds after the group's first event, so that later events can join it.
     """

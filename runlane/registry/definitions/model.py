@@ -168,9 +168,7 @@ class _StepDocument(StrictModel):
     @classmethod
     def _check_tolerance(cls, value: object) -> str:
         if not isinstance(value, int | str) or not _TOLERANCE.match(str(value)):
-            raise ValueError(
-                "Give the number of failed jobs to tolerate as an integer, or as a percentage such as '10%'"
-            )
+            raise ValueError("Specify how many jobs may fail. Use an integer, or a percentage such as '10%'")
         return str(value)
 
 

@@ -111,7 +111,7 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue the event that a run has ended, for each saved scan that is configured to start on that event.
+    """Queue `event`, which reports the end of a run, for each saved scan that this event triggers.
 
     The event is queued once for each target of the ended run.
     """

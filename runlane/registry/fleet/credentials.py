@@ -70,9 +70,10 @@ async def request_rotation(
 
 
 async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) -> bool:
-    """Return whether a scan worker must replace its token, because it was asked to or the token is old.
+    """Return whether a scan worker must replace its token.
 
-    A maximum age of 0 days means that tokens do not expire.
+    It must do so if a rotation was requested, or if the token is older than `max_age_days`. If `max_age_days`
+    is 0, the token's age does not matter.
     """
     max_age = timedelta(days=max_age_days) or None
     return bool(await query.fetch_value(conn, _CHECK_DUE, worker_id=worker_id, max_age=max_age))

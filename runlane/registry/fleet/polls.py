@@ -65,9 +65,10 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 
 
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that a gateway (the workers' proxy to Temporal) has run without failure for `healthy_s` seconds.
+    """Record that a gateway (the workers' proxy to Temporal) was healthy for the last `healthy_s` seconds.
 
-    This record prevents workers from being flagged as not polling when the gateways themselves were down.
+    Workers cannot poll while the gateways are down. This record keeps them from being flagged as not polling
+    because of such an outage.
     """
     now = query.clock_timestamp()
     values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}

@@ -279,9 +279,10 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
 
 
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
-    """Publish `worker.rejected` to report that the API refused a scan worker, once per worker process.
+    """Publish `worker.rejected` to report that the API refused a scan worker.
 
-    A failure to publish is not raised, so that the caller can still send the worker its error response.
+    The event is published at most once per worker process. A failure to publish is not raised, so that the
+    caller can still send the worker its error response.
     """
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
     await publish_best_effort(
@@ -292,9 +293,10 @@ async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID,
 async def record_heartbeat(
     conn: Connection, worker: Worker, running: Sequence[tuple[UUID, int]], *, is_draining: bool
 ) -> list[tuple[UUID, int]]:
-    """Record a worker's heartbeat, and return the jobs to stop because they are no longer assigned to it.
+    """Record a worker's heartbeat, and return the jobs that the worker must stop.
 
-    `running` lists the jobs that the worker is running. It and the result hold `(job id, attempt)` pairs.
+    `running` lists the jobs that the worker is running. It must stop those that are no longer assigned to it.
+    Both lists hold `(job id, attempt)` pairs.
     """
     await conn.execute(_RECORD_HEARTBEAT, worker.worker_id, worker.incarnation, is_draining)
     if not running:

@@ -172,10 +172,11 @@ async def ensure_primary_assets(
 async def list_known_names(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> dict[UUID, list[str]]:
-    """Return the known host names of each domain, by target ID, so that a scan can check that they resolve.
+    """Return the known host names of each domain, by target ID.
 
-    Each list has at most `MAX_KNOWN_NAMES` names. The least recently seen come first, so that successive
-    scans eventually check them all. Names that are marked as gone come last.
+    A scan uses the list to check that the names still resolve. Each list has at most `MAX_KNOWN_NAMES` names.
+    The least recently seen come first, so that successive scans eventually check them all. Names that are
+    marked as gone come last.
     """
     rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
@@ -197,10 +198,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Record that the hosts that these jobs scanned still exist, if one of their services responded.
+    """Record that a host still exists if one of these jobs got a response from a service on it.
 
-    This clears each host's `stale_at`. It clears `gone_at` only if the host is itself a scan target, rather
-    than, for example, a subdomain of one.
+    This clears the host's `stale_at`. It also clears `gone_at` if the host is itself a scan target. A
+    subdomain of a target, for example, stays marked as gone.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
@@ -267,11 +268,11 @@ async def _upsert(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
 ) -> None:
-    """Increment `missed` for the host names that these jobs found to no longer exist.
+    """Increment `missed` for each host name that no longer exists according to these jobs.
 
-    `absent` lists, by job ID, the names that each job reported as nonexistent. A name also counts if it is
-    not in a complete DNS zone transfer. When `missed` reaches `MISSES_TO_CLOSE`, the name's asset is marked
-    as gone.
+    `absent` lists, by job ID, the names that each job reported as nonexistent. If a job listed a whole DNS
+    zone by a zone transfer, the names missing from that list count as nonexistent too. When `missed` reaches
+    `MISSES_TO_CLOSE`, the name's asset is marked as gone.
     """
     rows: list[tuple[object, ...]] = []
     for job in jobs:

@@ -123,7 +123,8 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
     """Build the `asset.stale` event for a host.
 
-    The event reports that no recent scan has seen the host, or some of its services, URLs or findings.
+    The event reports that at least one entry has become stale, because no recent scan has seen it. The entry
+    may be the host itself, or one of its services, URLs or findings.
 
     `counts` maps each table name to the number of the host's rows that were just marked as stale.
     """

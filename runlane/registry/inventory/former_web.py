@@ -84,7 +84,7 @@ _RESOLVE_FINDINGS: Final = (
 async def merge_former_web_services(
     conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> None:
-    """Clear the HTTP details of services that answered an HTTP probe in another protocol."""
+    """Clear the HTTP details of each service whose response to an HTTP probe was not HTTP."""
     probes = [
         (job, port)
         for job in jobs

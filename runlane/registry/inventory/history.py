@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """A record of what each scan run saw, and the differences between runs.
 
-The inventory tables hold only the current state. The `run_observations` table adds a row for each asset,
-service or finding that a run saw, or found to have disappeared since the previous scan. There is no row for
-anything that the run did not check, so an unreachable host or a shorter port list never looks like a change.
+The inventory tables hold only the current state. The `run_observations` table has a row for each asset,
+service or finding that a run saw. It also has a row for each one that was present in the previous scan but
+that the run found to be gone. There is no row for anything that the run did not check, so an unreachable host
+or a shorter port list never looks like a change.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -232,9 +233,9 @@ LIMIT 1
 def _state_sql(run: str, until: str, other_run: str) -> str:
     """Build a subquery for what the run `run` knew about the asset, service or finding `e.entry_id`.
 
-    The subquery selects that run's row of `run_observations`. If the run has no such row, the latest row up
-    to the time `until` is used instead, ignoring the rows of `other_run`. All three arguments are SQL
-    expressions.
+    The subquery selects the entry's row of `run_observations` for `run`. If there is none, it selects the
+    entry's latest row up to the time `until`. That fallback ignores the rows of `other_run`. All three
+    arguments are SQL expressions.
     """
     return f"""
   SELECT * FROM (

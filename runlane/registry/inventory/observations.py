@@ -122,9 +122,10 @@ class MergeSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation(Generic[RecordT]):
-    """The newest scan record about an inventory entry, such as a port, that several jobs may have reported.
+    """The newest scan record about one inventory entry, such as a port.
 
-    `newest` and `oldest` are the last and first of those jobs to see the entry.
+    Several jobs may have reported the entry. `oldest` is the job that saw it first, and `newest` is the job
+    that saw it last.
     """
 
     record: RecordT
@@ -289,7 +290,7 @@ def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
 
 
 def can_prove_absence(job: MergeJob) -> bool:
-    """Return whether a scan was thorough enough to conclude that a host or port it did not report is gone."""
+    """Return whether a job's scan was thorough enough to prove that an unreported host or port is gone."""
     return job.is_exhaustive and job.reachable
 
 

@@ -74,15 +74,19 @@ SELECT id, count(*) FROM marked GROUP BY id
 
 
 async def find_unconfirmed(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Return one page of IDs of assets that need to be marked as stale, across all workspaces.
+    """Return one page of IDs of assets for `mark_stale` to process, across all workspaces.
 
-    An asset is included if no scan has seen it, or one of its services, URLs or findings, for `days` days.
+    An entry needs to be marked as stale when no scan has seen it for `days` days. An asset is included if it
+    needs the mark itself. It is also included if at least one of its services, URLs or findings does.
     """
     return await query.fetch_values(conn, _FIND, days, after, limit)
 
 
 async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Mark these assets and their services, URLs and findings as stale if unseen for over `days` days.
+    """Mark inventory entries as stale if no scan has seen them for over `days` days.
+
+    The entries are these assets and their services, URLs and findings. Each has its own `last_seen`, so a
+    service can become stale while its asset does not.
 
     Returns the IDs of the affected assets and emits one `asset.stale` event for each, in the caller's
     transaction. Idempotent.

@@ -108,13 +108,13 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
 
 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
-    """Return the jobs' targets that still exist, locked against deletion."""
+    """Lock the jobs' targets against deletion and return them by ID, omitting any that no longer exist."""
     rows = await _fetch(conn, _PIN_TARGETS, _subjects(Category.SUBDOMAINS, jobs))
     return {row["id"]: PinnedTarget(row["kind"], row["value"]) for row in rows}
 
 
 async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:
-    """Return the jobs' assets that still exist, locked against deletion."""
+    """Lock the jobs' assets against deletion and return them by ID, omitting any that no longer exist."""
     rows = await _fetch(conn, _PIN_ASSETS, _subjects(Category.PORTS_SCANNER, jobs))
     return {row["id"]: _asset(row) for row in rows}
 

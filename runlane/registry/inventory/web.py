@@ -170,9 +170,10 @@ def _is_conclusive(record: HttpRecord) -> bool:
 async def _remove_technologies(
     conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
 ) -> None:
-    """Increment `missed` for each known technology, such as nginx, that a job did not detect on its `ports`.
+    """Increment `missed` for each known technology, such as nginx, that these jobs no longer detect.
 
-    The technology is removed from its service when `missed` reaches `MISSES_TO_CLOSE`.
+    `ports` lists, by job ID, the ports whose technologies are checked. A technology is removed from its
+    service when `missed` reaches `MISSES_TO_CLOSE`.
     """
     rows = [
         (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)

@@ -182,8 +182,8 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     """Assign up to `request.slots` jobs (at most 100) of one batch to the scan worker that asks for them.
 
-    The rest of the batch returns to the queue without using up a retry. If the worker got no jobs at all,
-    they return after a short delay.
+    The batch's other jobs are requeued without using up a retry. They are requeued at once if the worker got
+    at least one job, and after a short delay otherwise.
 
     Runs in the caller's transaction, where row locks prevent duplicate assignments and enforce concurrency
     limits.

@@ -243,7 +243,10 @@ class BatchSelector:
         return self._route(await self._select_jobs(capacity, limit, rates), shared_capacity)
 
     async def get_backlog(self, selected: Sequence[RoutedBatch], capacity: int) -> StepBacklog:
-        """Report whether the step has jobs left besides those in `selected`, and when more can start."""
+        """Report whether the step has unfinished jobs, and when it can next send jobs to workers.
+
+        `selected` holds the batches that were just selected. Their jobs count as unfinished.
+        """
         step_id = self._step_id
         if self._due > sum(len(batch.rows) for batch in selected) and self._recheck_s is None:
             return StepBacklog(step_id, is_live=True, has_more=True)
@@ -397,9 +400,10 @@ class BatchSelector:
 
 
 def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
-    """Group consecutive jobs into batches if they have the same priority and need the same workers.
+    """Group consecutive jobs into batches of at most `size` jobs.
 
-    A job that is marked as `isolated` gets a batch of its own.
+    The jobs of a batch have the same priority and need the same workers. A job that is marked as `isolated`
+    gets a batch of its own.
     """
     batch: list[Record] = []
     for row in rows:

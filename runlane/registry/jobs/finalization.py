@@ -296,7 +296,7 @@ def unstaged_outcome(ending: BatchEnding) -> Outcome:
 async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
     """Store the outcomes of job attempts: update the jobs and their attempts, and log any errors.
 
-    A job is skipped if its status or attempt number has changed since the outcome was decided.
+    A job is left unchanged if its status or attempt number has changed since the outcome was decided.
     """
     if not decisions:
         return
@@ -351,7 +351,10 @@ async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt])
 
 
 async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt]) -> None:
-    """Count a failure to merge each attempt's result into the inventory. The merge will be retried."""
+    """Add one to the count of failed merges for each of these job attempts.
+
+    A merge adds the attempt's result to the inventory. It will be retried.
+    """
     await conn.execute(_COUNT_MERGE_FAILURE, [a.job_id for a in attempts], [a.attempt for a in attempts])
 
 
@@ -367,8 +370,8 @@ async def close_dispatches(
     Set `is_lost` if the batches ended because a worker disappeared. Each requeued job then runs in a batch of
     its own.
 
-    `finalized` may list the job attempts whose outcomes the caller has just recorded. This only saves work: a
-    batch that has no other jobs is not searched for unclaimed ones.
+    `finalized` is an optional optimization. It lists the job attempts whose outcomes the caller has just
+    recorded. If it covers every job of a batch, that batch is not searched for unclaimed jobs.
 
     Returns:
         The ids of batches that still have jobs in progress, because a worker claimed those jobs at the last

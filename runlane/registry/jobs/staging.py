@@ -301,7 +301,10 @@ async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:
 
 
 async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of expired reservations for uploading job results to object storage."""
+    """Return one page of ids of expired upload reservations.
+
+    A reservation lets a worker upload job results to object storage.
+    """
     # Reservations are short-lived, so there are few to search.
     statement = select(uploads.c.id).where(uploads.c.id > after, _IS_EXPIRED)
     return await query.fetch_values(conn, statement.order_by(uploads.c.id).limit(limit))

@@ -77,7 +77,10 @@ class LimitUsage:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """The capacity of the workers that can run a job, and counts of the other workers by why they cannot."""
+    """The capacity of the workers that can run a job.
+
+    The workers that cannot run the job are counted too, with one field per reason.
+    """
 
     toolset: str
     network: str | None = None

@@ -25,7 +25,8 @@ def retry_delay(failures: int, jitter: float) -> timedelta:
 def release_delay(free_attempts: int) -> timedelta:
     """Return the delay before requeuing a job that has been interrupted `free_attempts` times.
 
-    There is no delay after the first interruption. After that it is 1 s, doubling up to 60 s.
+    There is no delay after the first interruption. The delay is 1 s after the second, and doubles with each
+    further interruption, up to 60 s.
     """
     if free_attempts <= 1:
         return timedelta(0)

@@ -179,8 +179,8 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
     """Lock the limits on job concurrency and start rate, and return how many more jobs `waiter` may queue.
 
     `waiter` is a run's workflow. Other workflows that are waiting for the same limits go first if they have a
-    higher priority, or the same priority and a longer wait. If capacity is free, this function signals them.
-    A signaled workflow that does not respond in time is removed from the waiting list.
+    higher priority, or the same priority and a longer wait. If capacity is free, this function signals those
+    other workflows. A signaled workflow that does not respond in time is removed from the waiting list.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -213,10 +213,10 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the next workflow that is waiting for each job limit, if one of these batches' steps has ended.
+    """If any of these batches belongs to a step that has ended, wake the next waiter of each job limit.
 
-    An ended step starts no more jobs, so another workflow can use its share of the limits. Returns the number
-    of signals queued.
+    A waiter is a workflow that is waiting for a limit to allow more jobs. An ended step starts no more jobs,
+    so a waiter can use that step's share of the limits. Returns the number of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0

@@ -40,7 +40,7 @@ def is_excluded_sql(job: str) -> str:
 
 
 def exists_sql(workspace: str) -> str:
-    """Build a SQL condition for whether the workspace or the platform has exclusions."""
+    """Build a SQL condition for whether the workspace has an exclusion or a platform-wide one exists."""
     return f"EXISTS (SELECT FROM exclusions x WHERE x.workspace_id IS NULL OR x.workspace_id = {workspace})"
 
 
@@ -97,7 +97,10 @@ async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
 async def get_deny_lists(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
-    """Return, by target id, the hosts, networks and ports that tools must not scan (their `deny` option).
+    """Return a deny list for each target, by target id.
+
+    A deny list holds the hosts, networks and ports that must not be scanned. Tools receive it as their `deny`
+    option.
 
     The list under the key None applies to every target. All the targets must be in the internal network
     `network_id`, or in no internal network if it is None.

@@ -60,7 +60,7 @@ class PauseRow:
 
 @dataclass(frozen=True, slots=True)
 class PauseResult:
-    """A pause of scanning, and whether the request that returned it created or ended it."""
+    """The result of a request to create or end a pause. `is_changed` is false if it had no effect."""
 
     row: PauseRow
     is_changed: bool

@@ -386,7 +386,7 @@ class RateCapacity:
         return [target_id, job["network_id"], self.workspace_id]
 
     def apply_reservation(self) -> None:
-        """Mark rate limits as fully used if they are reserved for another step that has waited longer."""
+        """Mark rate limits as fully used if they are reserved for another step that must go first."""
         for key in (
             self.reservation.keys if self.reservation is not None and self.reservation.has_precedence else ()
         ):
@@ -426,9 +426,9 @@ async def get_capacity(
     Rates are in packets or requests per second. If `count_unclaimed` is true, queued jobs count as using
     capacity, in addition to running jobs.
 
-    Pass `step`, a `(run id, step id)` pair, to get the capacity for one step. A limit that is reserved for a
-    step ahead of it then counts as full. The result's `min_share` is then the lowest rate at which the step's
-    jobs can finish before their timeout.
+    Pass `step`, a `(run id, step id)` pair, to get the capacity for one step. A limit then counts as fully
+    used if it is reserved for another step that must go first. The result's `min_share` is set to the lowest
+    rate at which the jobs of `step` can finish before their timeout.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -540,7 +540,7 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the runs that may be waiting for a rate limit, because these job batches have stopped using it.
+    """Wake the runs that may be waiting for the rate limit capacity that these job batches have freed.
 
     Returns the number of signals queued.
     """
