@@ -634,7 +634,7 @@ class Settings(BaseSettings):
 
     @property
     def platform_urls(self) -> tuple[str, ...]:
-        """The addresses of Runlane's own servers, such as its database. Integrations may not call them."""
+        """The addresses of Runlane's own servers, such as its database. Integrations must not call them."""
         return (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),

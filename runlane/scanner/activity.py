@@ -95,9 +95,9 @@ class ScanActivities:
     async def run_batch(self, batch: BatchInput) -> BatchResult:
         """Claim and run one batch of jobs, and submit their results to the API.
 
-        If the activity is cancelled or the worker shuts down, it kills the tools, submits the results of the
-        finished jobs and returns normally. Temporal does not retry it, but a retry would be safe, because
-        claiming and submitting are idempotent.
+        If the activity is cancelled or the worker shuts down, the activity kills the tools, submits the
+        results of the finished jobs and returns normally. Temporal does not retry this activity. A retry
+        would be safe, because claiming and submitting are idempotent.
         """
         info = activity.info()
         execution = BatchExecution(
@@ -146,7 +146,11 @@ class BatchExecution:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the batch is healthy: no tool has been silent too long, or it is waiting for the API."""
+        """Whether the batch is healthy.
+
+        A batch is healthy while it waits for the API. At other times, it is healthy unless a tool has been
+        silent for too long.
+        """
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 
     def open_attempts(self) -> list[tuple[str, int]]:
@@ -245,7 +249,7 @@ class BatchExecution:
         )
 
     def _schedule_flush(self) -> None:
-        """Start a timer that submits the results of finished jobs, so that several can share one request."""
+        """Submit finished jobs' results after a delay, so that several results can share one request."""
         if self._flush_timer is None:
             loop = asyncio.get_running_loop()
             self._flush_timer = loop.call_later(self._host.limits.flush_after_s, self._flush)
@@ -258,7 +262,10 @@ class BatchExecution:
             task.add_done_callback(self._flushes.discard)
 
     async def _deliver(self, results: Sequence[AttemptResult]) -> None:
-        """Send job results to the API. Keep them on disk if the API is down; drop them if it rejects them."""
+        """Send job results to the API.
+
+        If the API is down, the results are kept on disk. Results that the API rejects are discarded.
+        """
         dispatch_id = self._batch.dispatch_id
         async with self._delivery_lock:
             for package in pack_results(

@@ -451,7 +451,10 @@ class _Connection:
         return child
 
     def send(self, message: Mapping[str, object], descriptors: tuple[int, ...] = ()) -> None:
-        """Queue a message for the launcher process. The file `descriptors` are closed once they are sent."""
+        """Queue a message for the launcher process.
+
+        `descriptors` are file descriptors to attach to the message. They are closed once they are sent.
+        """
         self._unsent.append((json.dumps(message).encode() + b"\n", descriptors))
         self._flush()
 

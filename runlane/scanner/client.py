@@ -135,7 +135,7 @@ class WorkerApi:
     async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
         """Ask the API to assign up to `slots` jobs of a batch to this worker.
 
-        Repeating the request with the same claim key returns the same jobs.
+        `claim_key` is an idempotency key: repeating the request with the same key returns the same jobs.
         """
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
         return protocol.parse_claim(await self._claims.send(orjson.dumps(body)))

@@ -35,7 +35,7 @@ _MARK_ADDRESS: Final = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == BL
 class ResourceLimits:
     """The resource limits of a scan tool's process. Core files are never written.
 
-    A limit of None is inherited from the parent process.
+    If a field is None, the process keeps the limit that it inherited from its parent.
     """
 
     address_space_bytes: int | None = 2 * 1024**3
@@ -66,7 +66,7 @@ def reset_process() -> None:
 
 
 def redirect_stdio(stdin: int, stdout: int, stderr: int) -> None:
-    """Make three file descriptors this process's stdin, stdout and stderr, and close all others.
+    """Redirect this process's standard streams to the given file descriptors, and close all other files.
 
     All three descriptors must be greater than 2.
     """

@@ -100,8 +100,8 @@ def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:
 def lock_state_folder(folder: Path) -> Iterator[None]:
     """Lock the folder that holds this scan worker's credential, so that no second worker can use it.
 
-    The API treats two processes with the same credential as one worker, so each would keep replacing the
-    other.
+    The API treats two processes with the same credential as one worker. Each process's registration would
+    replace the other's.
 
     Raises:
         Conflict: Another worker holds the lock.

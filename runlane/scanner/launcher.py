@@ -78,7 +78,7 @@ class LauncherLoop:
         self._is_open = True
 
     def run(self) -> None:
-        """Start scan tools on request until the worker disconnects or SIGTERM arrives, then kill them all."""
+        """Start scan tools on request. When the worker disconnects or SIGTERM arrives, kill all tools."""
         self._prepare()
         while self._is_open:
             for key, events in self._selector.select(self._next_timeout()):

@@ -178,7 +178,8 @@ class _RunningWorker:
     async def wait(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
         """Wait until the Temporal worker fails, `stop` is set or `renewal` is set.
 
-        If `stop` is set, the worker is shut down first. If only `renewal` is set, the worker is left running.
+        If `stop` is set, the worker is shut down before this returns. `renewal` is a request to restart
+        polling. If only `renewal` is set, the worker is left running so that its batches can finish.
         """
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]

@@ -146,7 +146,10 @@ class PerJobBatch(ProgramBatch):
         return self._tracker.is_open(job.job_id) and not self._is_stopped
 
     async def _run_job(self, job: ClaimedJob, options: ToolOptions) -> bool:
-        """Run one job. Return True if it must be run again because the process that starts tools crashed."""
+        """Run one job, and return whether it must be run again.
+
+        That is necessary if the launcher (the process that starts programs) crashed during the job.
+        """
         pinned = await pin_address(job, self._adapter, options)
         if isinstance(pinned, EarlyOutcome):
             self._finish_early(job.job_id, pinned)
@@ -364,7 +367,8 @@ class SharedProcessBatch(ProgramBatch):
         """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.
 
         `by_key` maps a record's key, such as an address or URL, to job ids. A record that matches no job is
-        discarded. It is counted as a rejected record of the first unfinished job, so that users notice.
+        discarded. To make the loss visible to users, the first unfinished job reports that record as
+        rejected.
         """
         if not line.strip():
             return

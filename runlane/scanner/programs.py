@@ -233,7 +233,7 @@ class ProcessExecution:
 
 
 def _read_file(path: Path) -> bytes | None:
-    """Read a result file, or return None unless it is a regular file within the size limit."""
+    """Read a result file. Return None if it is unreadable, too large or not a regular file."""
     with contextlib.suppress(OSError):
         if path.is_file() and not path.is_symlink() and path.stat().st_size <= MAX_OUTPUT_FILE_BYTES:
             return path.read_bytes()

@@ -45,7 +45,7 @@ class RequestGrouper:
         self._in_flight: set[asyncio.Task[None]] = set()
 
     async def send(self, body: bytes) -> Response:
-        """Send a request, given as JSON, and return its response or raise the API's error for it."""
+        """Send a JSON request and return its response. If this request fails, raise its error."""
         if len(body) > MAX_GROUPED_BYTES:
             return await self._send_one(body)
         waiting = _Waiting(body, asyncio.get_running_loop().create_future())

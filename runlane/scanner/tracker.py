@@ -248,7 +248,7 @@ class ProbeTracker(BatchTracker):
         self._start_next(now)
 
     def expire(self, now: float) -> list[str]:
-        """Time out overdue jobs, keeping their records, and return their IDs."""
+        """Mark overdue jobs as timed out, and return their IDs. The jobs keep their scan records."""
         limit_s = self._timeout_s + TIMEOUT_MARGIN_S
         overdue = [job_id for job_id, since in self._running_since.items() if now - since > limit_s]
         for job_id in overdue:
@@ -257,7 +257,7 @@ class ProbeTracker(BatchTracker):
         return overdue
 
     def fail_running(self, outcome: Outcome, error: str) -> None:
-        """Fail the jobs that were running when the scanner process crashed. Jobs not yet started are kept."""
+        """Fail the jobs that were running when the scanner process crashed. The other jobs keep waiting."""
         for job_id in self._running_since:
             self.fail(job_id, outcome, error)
         self._running_since.clear()

@@ -122,7 +122,7 @@ async def _prepare_container_mode(
 
 @contextlib.asynccontextmanager
 async def _container_cleanup(containers: ContainerHost | None, incarnation: str) -> AsyncIterator[None]:
-    """Remove all containers when the block exits or this process is killed."""
+    """Remove this worker's containers when the `async with` block ends or this process is killed."""
     if containers is None:
         yield
         return

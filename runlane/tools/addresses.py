@@ -116,7 +116,7 @@ def is_network_allowed(network: Network, allow: Sequence[str] = (), *, is_bound:
 
 
 def is_always_denied(network: Network) -> bool:
-    """Return whether no address in this network may ever be scanned, even if an allow-list includes it."""
+    """Return whether the whole network lies in a forbidden range that an allow-list cannot override."""
     return any(is_subnet(network, forbidden) for forbidden in _ALWAYS_DENIED)
 
 

@@ -262,7 +262,7 @@ class _ToolsetPolicies:
     """Fully allocated rate limits, by the id of their target, network or workspace."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
-        """Return the fully used rate limits that keep the pending jobs in `row` from starting."""
+        """Return the exhausted rate limits that delay a group of pending jobs, described by `row`."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 

@@ -197,7 +197,7 @@ async def get_import(conn: Connection, workspace_id: UUID, run_id: UUID) -> Impo
 
 def _check_size(hosts: int) -> None:
     if hosts > MAX_HOSTS:
-        raise TooLarge(f"The file has {hosts} hosts. Split it into files of at most {MAX_HOSTS}.")
+        raise TooLarge(f"The file has {hosts} hosts. Split it into files of at most {MAX_HOSTS} hosts.")
 
 
 async def _assign_targets(

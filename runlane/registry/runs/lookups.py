@@ -97,8 +97,8 @@ async def lock_run(conn: Connection, workspace_id: UUID, run_id: UUID) -> Locked
     """Lock and return a run, or raise `run.not_found`.
 
     The lock is FOR NO KEY UPDATE, because FOR UPDATE would also block inserts that reference the run. The
-    transaction that records job results makes such inserts while it holds job locks, so the two could
-    deadlock.
+    transaction that records job results makes such inserts while it holds job locks. With FOR UPDATE, that
+    transaction could deadlock with the caller's.
     """
     statement = (
         select(*query.columns(job_histories, LockedRun))

@@ -131,7 +131,8 @@ class RunDraft:
 async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
     """Return the steps and job counts that a request would produce, without creating a run.
 
-    The run is started in a savepoint and rolled back, so this raises the same errors as `start_run`.
+    This calls `start_run` inside a savepoint and then rolls the savepoint back. It therefore raises the same
+    errors as `start_run`.
     """
     start = await resolve_request(conn, request)
     savepoint = conn.transaction()

@@ -63,9 +63,9 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    If too few jobs have finished recently, the estimate depends on `blocked_by`, the reason why the step is
-    stalled. With a reason, the time is reported as unknown. Without one, the average rate since the step
-    started is used.
+    `blocked_by` is the reason why the step is stalled, if it is. It matters only if too few jobs have
+    finished recently. In that case, a stalled step gets no estimate, and any other step is estimated from its
+    average rate since it started.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)

@@ -119,7 +119,7 @@ async def list_jobs(
 
 
 async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDetails:
-    """Return a job with its attempts and errors, oldest first, or raise `job.not_found`."""
+    """Return a job with its attempts and errors, or raise `job.not_found`. Both lists are oldest first."""
     statement = select(*_JOB_COLUMNS, jobs.c.spec).filter_by(workspace_id=workspace_id, id=job_id)
     record = require_found(await conn.fetchrow(*query.to_sql(statement)), "job", job_id, JOB_HINT)
     job = query.to_row(record, JobSummary)

@@ -60,7 +60,8 @@ REMERGE_KEY: Final = "remerge"
 class RerunResult:
     """The ids of the run and job that a rerun produced.
 
-    `started` is the request that started a new run. It is None if the job was added to an existing run.
+    If the rerun created a new run, `started` holds the request for that run. If the job was added to an
+    existing run, `started` is None.
     """
 
     run_id: UUID
@@ -72,7 +73,7 @@ class RerunResult:
 
 @dataclass(frozen=True, slots=True)
 class CopyOptions:
-    """Options for copying jobs in order to rerun them: the run to put them in, and the values to change."""
+    """Options for copying jobs for a rerun. `into` is the id of the run that receives the copies."""
 
     into: UUID
     cause: str
@@ -125,9 +126,9 @@ async def rerun_job(
 ) -> RerunResult:
     """Run a finished job again, as a new copy whose retry count starts at zero.
 
-    If the job's step is still running, the copy is added to that step, unless an unfinished copy already
-    exists. If the step has ended, a new run is created for the copy. Set `follow` to make that new run also
-    repeat the steps that depend on the job's step.
+    If the job's step is still running, the copy is added to that step. If that step already has an unfinished
+    copy, that copy is returned instead. If the step has ended, a new run is created for the copy. Set
+    `follow` to make that new run also repeat the steps that depend on the job's step.
 
     Set `merge_only` if the copy will scan nothing and only add a stored result to the inventory. This skips
     the checks that apply only to scans.
@@ -187,7 +188,9 @@ async def rerun_job(
 async def rerun_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext, *, from_step: str | None = None
 ) -> RerunResult:
-    """Start a new run that repeats an earlier run, or only one step and the steps that depend on it.
+    """Start a new run that repeats an earlier run.
+
+    If `from_step` is given, the new run repeats only that step and the steps that depend on it.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -284,14 +287,14 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
     failed = require_found(await conn.fetchrow(_LOCK_FAILED_MERGE, workspace_id, job_id), "job", job_id)
     if failed["status"] != JobStatus.FAILED or failed["reason"] != "merge":
         raise Conflict(
-            f"Job '{job_id}' did not fail while its result was being merged into the inventory, so there is "
-            "no merge to retry. Rerun the job instead.",
+            f"Job '{job_id}' has no failed merge to retry. A merge adds a job's result to the inventory. "
+            "To scan again, rerun the job instead.",
             code="job.not_mergeable",
         )
     if failed["is_remerged"]:
         raise Conflict(
-            f"Job '{job_id}' has already been retried: a new job was created to merge its result into the "
-            "inventory. Check the new job instead.",
+            f"The merge of job '{job_id}' has already been retried. The retry is a separate job that adds "
+            "the same scan result to the inventory. Check that job instead.",
             code="job.remerged",
         )
     # The lock stops a sweep from deleting the result before the new attempt references it.

@@ -139,8 +139,8 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
     """Make a workflow execution the owner of a run, start the run if it is new, and return the run's state.
 
-    From then on, only `owner` can send the run's jobs to workers. Repeating this call is safe until `owner`
-    has sent any jobs.
+    From then on, only `owner` can send the run's jobs to workers. This call is safe to repeat, but only
+    before `owner` sends its first job.
 
     A previous owner may have left work behind. Jobs that no worker has claimed are queued again. Batches with
     running jobs are listed in the result's `orphans`.
@@ -189,7 +189,9 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Return a run's current state, and mark the workflow's reload signal as handled.
+    """Return a run's current state to its workflow.
+
+    A signal tells the workflow when to reload this state. This call marks that signal as handled.
 
     The workflow should stop waiting for the job batches in the result's `orphans`. Each of these batches has
     either lost its worker or has no unfinished jobs left.

@@ -20,7 +20,7 @@ _CLOSE: Final = (
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Record that a large step needs `count` child workflows (shards) to send its jobs to workers.
+    """Record that a large step needs `count` shards, the child workflows that send its jobs to workers.
 
     Returns the sequence numbers of the step's unfinished child workflows, or an empty list if the run has
     ended. This only writes rows; the caller starts the workflows that are not running yet. Idempotent.

@@ -135,7 +135,9 @@ SELECT DISTINCT $1::uuid, $2::uuid, u.* FROM unnest($3::text[], $4::text[]) u
 
 
 async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
-    """Prepare a request to start a run: look up its target groups and scan definition, and apply its options.
+    """Look up the target groups and the scan definition of a request to start a run.
+
+    The request's tool options are then applied to the definition.
 
     Raises:
         Invalid: `definition.*` if the definition or an option is invalid.

@@ -35,8 +35,8 @@ async def find_host_targets(
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
     """Reduce `hosts` to a set of domains and address ranges that covers them all.
 
-    Each host is replaced by its broadest parent that appears in `hosts` or `domains`, if there is one. For
-    example, `a.example.com` and `example.com` reduce to just `example.com`.
+    Each host is replaced by the broadest domain or range that contains it. Only the entries of `hosts` and
+    `domains` are candidates. For example, `a.example.com` and `example.com` reduce to just `example.com`.
     """
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}

@@ -60,8 +60,8 @@ class NetworkRow:
 class AddressSpace:
     """The address ranges (CIDRs) that targets are allowed to use.
 
-    For an internal network, these are the network's ranges. If `network_id` is None, they are the ranges that
-    the workspace may scan in addition to public addresses.
+    For an internal network, these are the network's ranges. If `network_id` is None, they are the non-public
+    ranges that the workspace may scan, and public addresses are allowed too.
     """
 
     network_id: UUID | None
@@ -133,7 +133,7 @@ async def update_network(
     Raises:
         Stale: The network has changed since `changes.version`.
         Invalid: As for `create_network`.
-        Conflict: `network.duplicate`; `network.in_use` if the CIDRs would exclude existing targets.
+        Conflict: `network.duplicate`; `network.in_use` if a target would be outside the new CIDRs.
     """
     network = await get_network(conn, workspace_id, network_id, lock=True)
     check_version("network", current=network.version, expected=changes.version)
@@ -205,7 +205,7 @@ async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
     """Return the address ranges of an internal network, and lock the network against deletion.
 
-    If `network` is None, return the ranges that the workspace may scan in addition to public addresses.
+    If `network` is None, return the non-public ranges that the workspace may scan.
     """
     if network is None:
         allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))

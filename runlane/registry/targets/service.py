@@ -171,7 +171,10 @@ async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) ->
 
 
 async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collection[UUID]) -> dict[UUID, str]:
-    """Return the domains or addresses of targets by id, sorted. Deleted and unknown targets are omitted."""
+    """Return a mapping from target id to the target's domain or address, ordered by that value.
+
+    Deleted and unknown targets are omitted.
+    """
     statement = select_targets(workspace_id).where(query.any_of(targets.c.id, ids)).order_by(targets.c.value)
     return {target.id: target.value for target in await query.fetch_all(conn, statement, TargetRow)}
 
@@ -207,7 +210,7 @@ RETURNING id, kind, value, old.id IS NULL AS is_new
 async def import_targets(
     conn: Connection, workspace_id: UUID, request: ImportRequest, actor: Actor | None = None
 ) -> ImportResult:
-    """Import all targets of a file, or none if any line is invalid. Idempotent.
+    """Import the targets listed in a file. If a line is invalid, nothing is imported. Idempotent.
 
     Raises:
         Invalid: `targets.too_many`.
@@ -321,11 +324,14 @@ async def move_target(
     If the network is None, the target is removed from its current network. The target's pending jobs are
     requeued for the workers of the new network. Its recorded hosts, services and findings are kept.
 
+    A target cannot be moved while it has jobs in progress, because their results would describe the old
+    network.
+
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
         Invalid: `target.address_refused`, the address is not allowed in the new network.
-        Conflict: `target.duplicate`; `target.busy` if the target is locked, a run on it is starting or
-            ending, or it has jobs in progress, whose results would describe the old network.
+        Conflict: `target.duplicate`; `target.busy` if the target is locked or has jobs in progress, or if
+            a run that scans the target is starting or ending.
     """
     space = await get_address_space(conn, workspace_id, network)
     # Runs are always locked before targets and jobs. This also waits for job admission, which holds the run.

@@ -48,8 +48,8 @@ async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings,
     This checks that the container network is isolated from the host, and removes containers left over from
     this worker's previous process.
 
-    Call it before starting any container. Hold the lock on the worker's state folder, which proves that the
-    previous process has exited.
+    Call it before starting any container. The caller must hold the lock on the worker's state folder. Holding
+    that lock proves that the previous process has exited.
 
     Raises:
         Invalid: The connector network uses the host driver.
@@ -85,7 +85,10 @@ class ContainerSlots:
         self._free = asyncio.Semaphore(max_concurrent)
 
     async def acquire(self, unless: asyncio.Event) -> bool:
-        """Take a container slot, waiting if needed. Return False if the event `unless` is set first."""
+        """Wait for a free container slot, take it and return True.
+
+        If the event `unless` is set before then, return False without taking a slot.
+        """
         acquire = asyncio.create_task(self._free.acquire())
         abort = asyncio.create_task(unless.wait())
         try:

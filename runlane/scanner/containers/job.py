@@ -111,7 +111,10 @@ class ContainerExecution:
     async def _run_lifecycle(
         self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[ExecutionResult]
     ) -> None:
-        """Create, run and remove the container. The future `ended` gets the result before the removal."""
+        """Create, run and remove the container.
+
+        The result is set on the future `ended` before the container is removed.
+        """
         try:
             image_id = await self._host.resolve_image(self._manifest)
             await self._host.require_network(self._manifest)

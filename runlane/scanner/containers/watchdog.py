@@ -36,7 +36,9 @@ class WatchdogHandle:
 
 @asynccontextmanager
 async def run_watchdog(engine_url: str, incarnation: str) -> AsyncIterator[WatchdogHandle]:
-    """Run a process that removes this worker's containers when the block ends or the worker is killed.
+    """Start the watchdog, a process that removes this worker's containers.
+
+    The watchdog removes them when the `async with` block ends or the worker is killed.
 
     Set `is_all_clear` on the yielded handle if the containers have already been removed.
     """

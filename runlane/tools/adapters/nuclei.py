@@ -1,7 +1,7 @@
 """Adapter for nuclei, which runs vulnerability templates against a web service.
 
-If a known vulnerability is not found again, nuclei's error reports and statistics show whether it was really
-checked. nuclei reports these only per process, so each job gets its own process.
+A scan may miss a known vulnerability because the check for it failed. nuclei's errors and statistics reveal
+such failures. nuclei reports both only per process, so each job gets its own process.
 
 Source: nuclei 3.10, `pkg/output/output.go` and `pkg/output/stats`.
 """
@@ -205,7 +205,8 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
     """Convert a result of nuclei 2 or 3 to a finding. Return None for statistics and failed matches.
 
     Raises:
-        MalformedRecord: The result names no template, or no location and there is no `default_host`.
+        MalformedRecord: The result lacks a template or a location. The location may be omitted if
+            `default_host` is given.
     """
     template = text_or_none(fields, "template-id", "templateID", "template_id", "template")
     if (template is None and "duration" in fields.values) or fields.values.get("matcher-status") is False:

@@ -43,7 +43,8 @@ def validate_provider_keys(value: object) -> None:
     """
     if not isinstance(value, Mapping) or not 1 <= len(value) <= MAX_PROVIDERS:
         raise ValueError(
-            f"Use an object that maps 1 to {MAX_PROVIDERS} subfinder data providers to their API keys"
+            "Use an object that maps subfinder data providers to their API keys. "
+            f"It must have between 1 and {MAX_PROVIDERS} providers"
         )
     for provider, keys in value.items():
         if not isinstance(provider, str) or not _PROVIDER.fullmatch(provider):
@@ -51,7 +52,9 @@ def validate_provider_keys(value: object) -> None:
                 "Use only lower-case letters, digits, underscores, dots and hyphens in provider names"
             )
         if not 1 <= len(_as_list(keys)) <= MAX_KEYS or not all(map(_is_key, _as_list(keys))):
-            raise ValueError(f"Provider {provider!r} needs 1 to {MAX_KEYS} API keys without whitespace")
+            raise ValueError(
+                f"Provider {provider!r} needs 1 to {MAX_KEYS} API keys. A key must not contain whitespace"
+            )
 
 
 def has_literal_key(value: object) -> bool:

@@ -30,7 +30,8 @@ def header_files(
     """Return `(arguments, files)` that pass the user's custom HTTP headers to a scan program.
 
     Headers can contain credentials, and other users on the host can see command lines. The headers are
-    therefore written to a private configuration file, under the key `flag`.
+    therefore written to a private configuration file. `flag` is the name of the program's setting for headers
+    in that file.
     """
     # The programs expect YAML, of which JSON is a subset.
     headers = options.headers("headers")

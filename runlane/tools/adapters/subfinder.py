@@ -205,7 +205,7 @@ def _name(fields: Fields, zone: str) -> str:
 def _read_records(fields: Fields, name: str) -> _Records:
     """Return the DNS records of `name` from one dnsx result, as a mapping from record type to values.
 
-    If `name` is an alias (CNAME), the A and AAAA records of the alias's target are included.
+    If `name` is an alias (CNAME), the result includes the A and AAAA records of the name that it points to.
     """
     # Prefer the field `all`, which says which name each record belongs to. The per-type fields, such as `a`,
     # mix in records of other names.

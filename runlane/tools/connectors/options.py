@@ -101,7 +101,7 @@ def _parse_option(raw: object) -> Option:
 
 def _check_name(name: str) -> str:
     if name in COMMON:
-        raise ValueError("Every tool already has a built-in option with this name; choose another name")
+        raise ValueError("This name is reserved for an option that all tools accept; choose another name")
     return name
 
 
