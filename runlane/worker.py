@@ -125,8 +125,8 @@ async def maintain_schedules(settings: Settings) -> None:
     """Keep Temporal's schedules for maintenance tasks and for scans up to date, forever.
 
     This creates the maintenance schedules, then periodically restores any schedule that is missing. It also
-    corrects scan schedules that differ from the database. It is a plain loop, because a scheduled workflow
-    would stop if Temporal lost its schedules.
+    corrects scan schedules that differ from the database. This is a plain loop instead of a scheduled
+    workflow, because such a workflow could not restore its own schedule.
     """
     client = await connect_temporal(settings)
     await _retry_forever("temporal", lambda: ensure_schedules(client))

@@ -54,7 +54,7 @@ class RunIdentity:
     """The ids of the scan run whose jobs a workflow sends to workers.
 
     `run_id` is Runlane's id of the scan run. `owner` is Temporal's id of the top-level workflow execution
-    that controls it.
+    that controls the scan run.
     """
 
     run_id: str
@@ -207,7 +207,7 @@ class Dispatcher:
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Store the results of job batches as they end, passing several batches to each activity.
+        """Store the results of each job batch when it ends. One activity can store those of several batches.
 
         Runs as a background task until the workflow ends.
         """
@@ -273,8 +273,8 @@ class Dispatcher:
     async def stop(self) -> None:
         """Cancel the activities of all running job batches, and wait until their end has been recorded.
 
-        The wait is limited to `CANCEL_WAIT`. The jobs must already be cancelled in the database, so any
-        results that they submitted are discarded.
+        The wait is limited to `CANCEL_WAIT`. The caller must first cancel the jobs in the database. Any
+        results that workers submitted for those jobs are then discarded.
         """
         for running in self._running.values():
             running.handle.cancel()

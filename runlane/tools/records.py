@@ -543,7 +543,10 @@ def parse_finding_record(raw: object) -> FindingRecord:
 
 
 def _parse_sent_url(text: str) -> Url:
-    """Normalize a URL that a scanner requested, tolerating credentials, whitespace and excessive length."""
+    """Normalize a URL to which a scanner sent a request.
+
+    Unlike `parse_url`, this removes credentials, percent-encodes whitespace and truncates an overlong URL.
+    """
     if match := _URL_PARTS.fullmatch(text):
         scheme, authority, rest = match.groups()
         text = scheme + authority + _NOT_PRINTABLE.sub(lambda found: quote(found[0]), rest)

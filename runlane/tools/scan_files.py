@@ -133,7 +133,7 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
         with file.reading(line):
             if scan_format is None and (other := _detect(raw)) not in (None, file.format):
                 raise MalformedRecord(
-                    f"The record is from {other}, but the file began with another tool's output. Import "
+                    f"The record is from {other}, but the file starts with {file.format} output. Import "
                     "each tool's output as a separate file."
                 )
             _read_object(file, Fields.from_raw({k: v for k, v in raw.items() if k not in _RAW_TRAFFIC}))
@@ -245,7 +245,7 @@ def _name_or_none(text: str | None) -> str | None:
 
 
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
-    """Keep one imported HTTP response per web service, and reduce the others to records of their URLs.
+    """Keep one imported HTTP response per web service. Turn the other responses into URL records.
 
     Runlane stores only one response for each scheme, host and port. For example, given responses for `/` and
     `/login`, the one with the shorter URL is kept, and `/login` becomes a discovered URL.

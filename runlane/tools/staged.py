@@ -17,7 +17,7 @@ class TooManyBytes(ValueError):
 
 
 def filter_lines(body: bytes, prefix: bytes, max_bytes: int) -> bytes:
-    """Copy the lines that start with `prefix`. Raises `TooManyBytes` if they exceed `max_bytes`."""
+    """Return the lines that start with `prefix`. Raises `TooManyBytes` if their total exceeds `max_bytes`."""
     matching: list[bytes] = []
     size = 0
     for start, end in line_spans(body):

@@ -292,8 +292,8 @@ def _parse_ndjson_line(line: str) -> tuple[str, list[str]]:
         or set(entry) - {"value", "tags"}
     ):
         raise Invalid(
-            "The line must be a JSON object with the target as a string in the key 'value'. The only other "
-            "key allowed is 'tags'.",
+            "The line must be a JSON object whose 'value' field is the target, as a string. The only other "
+            "field allowed is 'tags'.",
             code="targets.line",
         )
     tags = entry.get("tags", [])

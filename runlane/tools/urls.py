@@ -85,7 +85,7 @@ def parse_url(text: str) -> Url:
     if parts.scheme not in DEFAULT_PORTS:
         raise MalformedUrl("The URL must start with http:// or https://.")
     if parts.username is not None:
-        raise MalformedUrl("The URL contains a user name or password. Remove it.")
+        raise MalformedUrl("The URL contains a user name or password. Remove these credentials from the URL.")
     if port == 0:
         raise MalformedUrl("The URL has port 0. Use a port from 1 to 65535, or leave it out.")
     path = _remove_dot_segments(_normalize_percent(parts.path))

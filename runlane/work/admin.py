@@ -68,8 +68,8 @@ async def cancel_items(
 ) -> list[UUID]:
     """Cancel up to `CHUNK_SIZE` unfinished work items that match `selector`, and return their ids.
 
-    Call this repeatedly until the result is empty. Workers are told to stop any of these items that are
-    running, and their results are rejected. Items that depend on a cancelled item stay pending.
+    Call this repeatedly until the result is empty. If a cancelled item is running, its worker is told to stop
+    it, and the item's result is rejected. Items that depend on a cancelled item stay pending.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -226,7 +226,7 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Return why the database rejected each of these reports that a work item succeeded or failed.
+    """Explain why workers' success or failure reports were rejected. Return a reason per lease in `refs`.
 
     For example, the item was cancelled or another worker claimed it. The reason is None if the same attempt
     has already completed the item.

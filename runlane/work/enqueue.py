@@ -113,9 +113,9 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
     """Return a name for a work item's dependency that stays the same if the enqueue request is repeated.
 
-    `dep` is either the id of a stored item, which serves as the name, or an index into `items`. In the second
-    case the name is that item's idempotency key or, without a key, its distance from the dependent item at
-    `index`.
+    `items[index]` depends on `dep`. If `dep` is the id of a stored item, that id is the name. Otherwise,
+    `dep` is an index into `items`, and the name is the idempotency key of `items[dep]`. If that item has no
+    key, the name is the offset `dep - index`.
     """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
@@ -207,7 +207,8 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     """Enqueue all items or none. Return one result per item, in order.
 
     If an identical item with the same idempotency key exists, it is returned instead; keys never expire. A
-    dependency that is done counts as satisfied. One that failed or was cancelled keeps the new item pending.
+    dependency that is already done does not delay the new item. A failed or cancelled dependency keeps the
+    new item pending.
 
     Raises:
         Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not

@@ -35,7 +35,7 @@ class AttemptLimits:
     timeout: timedelta = ITEM_TIMEOUT
 
     def for_kind(self, kind: AnyKind) -> "AttemptLimits":
-        """Return these limits, overridden by any that the given kind of work item sets."""
+        """Return the limits for a kind of work item. The kind's own limits take precedence over these."""
         return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout)
 
 

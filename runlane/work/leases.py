@@ -99,7 +99,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
 
 
 async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
-    """Return the leases in `refs` that their workers no longer hold, for example after a cancellation."""
+    """Return the leases in `refs` that have been lost, for example because the work item was cancelled."""
     if not refs:
         return set()
     rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))

@@ -37,9 +37,9 @@ class Source(Payload):
 
 
 class ModeUpgrade(Payload):
-    """The payload of a work item that applies another level of processing to a stored document.
+    """The payload of a work item that makes a stored document searchable or extracts facts from it.
 
-    The mode `retrieval` makes the document searchable, and `graph` extracts facts from it.
+    `mode` selects which: `retrieval` for search, or `graph` for facts.
     """
 
     source_id: Ref
@@ -55,7 +55,7 @@ class Document(Payload):
 
 
 class Revision(Payload):
-    """The payload of a work item that plans the extraction of facts from one version of a document."""
+    """The payload of a work item that chooses the sections of a document version to extract facts from."""
 
     doc_revision_id: Ref
 

@@ -279,6 +279,6 @@ ORDER BY kind
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
     """Return the kinds of work item that no worker seems to handle.
 
-    These kinds have an item that has been due for longer than `due_for`, and no running item.
+    A kind is returned if none of its items is running, although one has been due for longer than `due_for`.
     """
     return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)

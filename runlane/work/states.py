@@ -80,13 +80,13 @@ class AgingPolicy:
 
 
 def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
-    """Build a SQL condition that a work item's status allows the state transition `verb`, such as cancel."""
+    """Build a SQL condition that is true if a work item's status allows the action `verb`, such as cancel."""
     statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
     return f"{alias}.status IN ({statuses})"
 
 
 def row_allows_sql(verb: WorkVerb) -> str:
-    """Build a SQL condition that a work item's status allows the state transition `verb`, such as cancel.
+    """Build a SQL condition that is true if a work item's status allows the action `verb`, such as cancel.
 
     Use this instead of `allows_sql` when looking up an item by id. The query must alias `work_items` as `w`.
     """

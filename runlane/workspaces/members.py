@@ -320,7 +320,7 @@ async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UU
 async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collection[str] | None) -> None:
     """Record that a member signed in. For an invited person, this also accepts the invitation.
 
-    `max_scopes`, if given, is the most permissions that the member may have for this sign-in to be valid.
+    If `max_scopes` is given, the sign-in is valid only if all the member's permissions are in that list.
 
     Raises:
         Unauthenticated: `sign_in.invalid`, if the member was removed, the invitation has expired, or the
@@ -340,7 +340,7 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 
 
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
-    """Link a single sign-on account to every workspace membership or invitation with its email address.
+    """Link an SSO account to every workspace membership or invitation whose address is `email`.
 
     The identity provider must have verified `email`. Returns the linked memberships by workspace name. Needs
     the `runlane_system` database role, because the query spans workspaces.

@@ -119,7 +119,7 @@ async def open_session(
 async def find_session(
     conn: Connection, token: str, pepper: bytes, *, idle_timeout: timedelta, is_activity: bool
 ) -> Session | None:
-    """Return the web console session that a token belongs to, or None if it has ended.
+    """Return the web console session that a token belongs to, or None if there is no such active session.
 
     Set `is_activity` if the request counts as user activity; the idle timeout then restarts, at most once a
     minute. This needs the `runlane_system` database role.

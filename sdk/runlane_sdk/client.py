@@ -195,8 +195,8 @@ class Client(RestClient):
     def stream_events(self, *types: str, after: int | None = None) -> Iterator[Event]:
         """Yield events forever, starting now or after the sequence number `after`.
 
-        `types` filters by event type or type prefix. The stream reconnects without gaps or duplicates, and
-        raises `EventsMissed` if the server can no longer replay the events that it missed.
+        `types` filters by event type or type prefix. The stream reconnects without gaps or duplicates. It
+        raises `EventsMissed` if the server can no longer replay the events since the last one received.
         """
         while True:
             query = _query({"type": types, "last_event_id": after})

@@ -42,7 +42,10 @@ _CONFIG: Final = ConfigDict(
 
 
 def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) -> str:
-    """Serialize any value that pydantic supports to JSON, or raise `InvalidInput` (code `work.<subject>`)."""
+    """Return `value` as JSON text. It may have any type that pydantic can serialize.
+
+    Raises `InvalidInput` (code `work.<subject>`) if it cannot be serialized or exceeds `max_bytes`.
+    """
     try:
         plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
         text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
@@ -56,7 +59,7 @@ def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) ->
 
 
 class Codec(Generic[ArgsT]):
-    """Converts values of one type to and from JSON text. Both directions raise `ValueError`."""
+    """Converts values of one type to and from JSON text. An invalid value raises `ValueError`."""
 
     def __init__(self, annotation: Any) -> None:
         self._annotation = annotation
@@ -231,7 +234,7 @@ class AttemptEffects:
         if not re.fullmatch(EVENT_NAME, name):
             raise InvalidInput(
                 f"The event name {name!r:.80} must start with a lower-case letter and have at most 64 "
-                "lower-case letters, digits, underscores or dots.",
+                "characters. Use only lower-case letters, digits, underscores and dots.",
                 code="work.event",
             )
         if len(self.events) >= MAX_EVENTS:

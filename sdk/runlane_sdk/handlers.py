@@ -94,7 +94,10 @@ class HandlerContext(Generic[PayloadT_co]):
         after: Sequence[FollowUp | UUID] = (),
         options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
-        """Enqueue another work item when this one completes. It runs once all items in `after` are done."""
+        """Request a new work item, which is enqueued when the current item completes.
+
+        The new item runs once all items in `after` are done.
+        """
         with self._lock:
             return self._effects.follow_up(kind, payload, after, options)
 

@@ -74,7 +74,7 @@ class AttemptRequest(BaseModel):
 
 
 def frame(body: bytes) -> bytes:
-    """Prefix a message between the queue worker and a handler process with its length."""
+    """Build a frame: the length of the message `body`, followed by the message."""
     return LENGTH_PREFIX.pack(len(body)) + body
 
 
@@ -326,7 +326,8 @@ def _describe(error: BaseException) -> str:
 def _truncate_message(text: str) -> str:
     """Truncate a long message at a space.
 
-    Cutting inside a word could leave part of a credential, which the worker would not recognize and mask.
+    Cutting inside a word could leave part of a credential. The worker would not recognize that part, and
+    would store it unmasked.
     """
     return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH].rpartition(" ")[0]
 

@@ -338,7 +338,7 @@ class WorkExecutor:
         self.notifier.notify()
 
     async def _run_slot(self, first: InFlightItem) -> None:
-        """Run the work item `first` in a handler process, then a batch of waiting items in that process."""
+        """Run a batch of work items in one handler process: `first`, then some of the waiting items."""
         processes, batch = self._processes[first.claimed.kind], deque([first])
         try:
             if self._is_draining or (child := await processes.acquire()) is None:

@@ -86,9 +86,9 @@ class InFlightItem:
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
         """Replace this work item's expired lease with the new lease `claimed`, so its handler can continue.
 
-        This applies when a worker claims an item that it is still running. Returns False, and changes
-        nothing, if the handler is being stopped, the attempt was recorded as failed, or another worker
-        claimed the item in between.
+        After a lease expires, a worker can claim the item again while its handler is still running. Returns
+        False, and changes nothing, if the handler is being stopped or the attempt was recorded as failed. The
+        same applies if another worker claimed the item between the two leases.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False

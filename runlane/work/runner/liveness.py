@@ -66,7 +66,8 @@ def _create_locked(folder: Path, worker: str) -> int:
 async def recover_dead_workers(pool: Pool, folder: Path) -> None:
     """Find the queue workers on this host that have died, and expire the leases on their work items.
 
-    A live worker keeps its file in `folder` locked. An unlocked file marks a dead worker, and is deleted.
+    A live worker keeps its file in `folder` locked. An unlocked file therefore belongs to a dead worker. This
+    function deletes the file after expiring that worker's leases.
     """
     for path in _find_unlocked(folder):
         worker = path.name.removesuffix(_SUFFIX)

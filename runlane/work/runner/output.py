@@ -59,7 +59,7 @@ class OutputForwarder:
             self._forward(line.decode(errors="replace"))
 
     def flush(self) -> None:
-        """Log the handler's last output line if it lacks a newline, and the number of dropped lines."""
+        """Log any buffered output that has no final newline. Also log how many lines were dropped."""
         if self._partial:
             self.feed(b"\n")
         self._report_dropped()

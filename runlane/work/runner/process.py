@@ -123,9 +123,9 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     ) -> "HandlerProcess":
         """Start a process for running work item handlers, and wait until it has imported them.
 
-        The process inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they may contain
-        secrets. It does inherit `lock_fd`, the locked file that shows other workers that this worker is
-        alive.
+        `RUNLANE_*` variables may contain secrets, so the only one that the process inherits is
+        `RUNLANE_CA_FILE`. The process also inherits `lock_fd`. That file's lock tells other workers that this
+        worker is alive.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).

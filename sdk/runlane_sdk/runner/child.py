@@ -99,7 +99,11 @@ class Channel:
 
 
 class Attempt:
-    """One run of a work item's handler. A second thread calls `stop` and `resolve` for the worker."""
+    """One run of a work item's handler.
+
+    The handler runs in the main thread. Another thread reads the queue worker's messages, and calls `stop` or
+    `resolve` in response.
+    """
 
     def __init__(self, request: AttemptRequest, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         self.is_stopped = False
@@ -206,7 +210,7 @@ class Baseline:
     def restore(self) -> str:
         """Undo the last attempt's changes to the process, such as its working directory.
 
-        Returns the reason why the process must be replaced instead, or an empty string if it can be reused.
+        Returns an empty string if the process can be reused. Otherwise, returns why it must be replaced.
         """
         ignore_stop_signals()
         asyncio.set_event_loop(self._loop)  # A handler's own asyncio.run() unsets it.
@@ -234,7 +238,7 @@ class Baseline:
 
     @staticmethod
     def _busy_threads() -> set[int]:
-        """Return all threads except those that a `ThreadPoolExecutor` keeps waiting for work."""
+        """Return the ids of all threads except the idle threads of a `ThreadPoolExecutor`."""
         return {
             ident
             for ident, top in sys._current_frames().items()
