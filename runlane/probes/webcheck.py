@@ -186,8 +186,11 @@ class _Checker:
         """Request a URL, retrying once if the server closes the connection without responding.
 
         If the retry is closed too, the server is assumed to block this URL on purpose, and an empty response
-        is returned. Login attempts are never retried. There is also no retry if the server fails to serve
-        other paths.
+        is returned.
+
+        Raises:
+            ClosedWithoutResponse: The first request was closed and is not retried, because it was a login
+                attempt or because the server does not answer a request for another path either.
         """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)

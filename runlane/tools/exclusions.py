@@ -130,7 +130,9 @@ def read_denied(value: object) -> Sequence[str]:
 
 def _parse_name(kind: ExclusionKind, text: str) -> str:
     if parse_address(text) is not None:
-        raise _invalid(kind, f"{text} is an IP address. Exclude it as a network instead.")
+        raise _invalid(
+            kind, f"{text} is an IP address, not a host name. Use the kind 'network' to exclude it."
+        )
     try:
         return normalize_name(text, underscores=True)
     except MalformedHost as error:
