@@ -1,1 +1,1 @@
-"""Temporal activities of the core and result workers."""
+"""Temporal activities, such as those that manage scan runs and save their results."""

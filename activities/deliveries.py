@@ -157,10 +157,7 @@ class DeliveryActivities:
     async def _attempt_in_trace(
         self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
     ) -> DeliveryAttempt:
-        """Try once to send a message, and record the attempt as a tracing span.
-
-        The message reports an event. The span is added to that event's trace.
-        """
+        """Try once to send an event to an integration, and add a span for it to the event's trace."""
         attributes: tracing.Attributes = {
             "runlane.integration_id": str(batch.ref.integration_id),
             "runlane.event_id": str(delivery.event_id),

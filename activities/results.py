@@ -59,7 +59,10 @@ _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationEr
 
 @dataclass
 class EndedBatch:
-    """A batch of scan jobs whose outcomes must be recorded. `ending` is how its activity ended."""
+    """A batch of scan jobs whose outcomes must be recorded.
+
+    Each batch runs as one Temporal activity. `ending` says how that activity ended, as a `BatchEnding` value.
+    """
 
     dispatch_id: str
     ending: str = BatchEnding.ENDED
@@ -177,7 +180,7 @@ async def _store_screenshots(
 
 
 async def _discard(storage: Storage, keys: list[str]) -> None:
-    """Delete objects from storage. An outage is only logged, because periodic cleanup deletes leftovers."""
+    """Delete files from object storage. During an outage, leave them for the periodic cleanup."""
     try:
         await storage.discard(keys)
     except Unavailable as error:
@@ -185,21 +188,19 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Return `{batch id: how the batch's Temporal activity ended}` for these batches of jobs.
+    """Map the id of each job batch to the way in which its Temporal activity ended.
 
-    The value is `RUNNING` if the activity has not ended. If a batch is listed twice, as running and as ended,
-    the ended entry wins.
+    A batch that is still in progress maps to `RUNNING`, unless `batches` also lists it as ended.
     """
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the job batches that changed while this activity was reading them.
+    """Return the ids of the job batches in which a job was cancelled or got its result after being read.
 
-    A batch has changed if one of its jobs had no result when it was read, and has since been cancelled or
-    received a result. `attempts` were read without a lock. `locked` is the subset that was still unchanged
-    when the locks were taken.
+    The caller reads the job attempts twice: first without locks (`attempts`), then with locks (`locked`). The
+    second read omits attempts that have changed since the first.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}

@@ -80,7 +80,7 @@ class SkipStepsInput:
 
 @dataclass
 class CloseRunInput:
-    """A request to mark a run as finished. `verb`, a `RunVerb` value, selects the run's final status."""
+    """A request to mark a run as finished. `verb` is the action to take, such as `complete` or `fail`."""
 
     run_id: str
     verb: str
@@ -88,7 +88,7 @@ class CloseRunInput:
 
 @dataclass
 class BatchView:
-    """A batch of jobs to start. `dispatch_id` becomes the id of its Temporal activity."""
+    """A batch of scan jobs that a workflow runs as one Temporal activity, with `dispatch_id` as its id."""
 
     dispatch_id: str
     step_id: str
@@ -135,7 +135,7 @@ class RunActivities:
         self._admitting = asyncio.Semaphore(MAX_CONCURRENT_ADMISSIONS)
 
     def all(self) -> Sequence[Callable[..., object]]:
-        """Return the activities to register with the core worker."""
+        """Return the activities to register with the Temporal worker."""
         return [
             self.load_run,
             self.resync_run,
@@ -169,10 +169,10 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Reload a scan run's state from the database. The workflow calls this after a change signal.
+        """Reload a scan run's state from the database, after its workflow was signaled that the run changed.
 
-        While the workflow has not yet reloaded, a flag in the database suppresses further signals. This call
-        clears the flag, so the next change sends a new signal.
+        This also acknowledges the signal. Later changes to the run send no new signal until it is
+        acknowledged.
         """
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
@@ -190,9 +190,9 @@ class RunActivities:
 
     @activity.defn
     async def admit_rest(self, ref: StepRef) -> AdmissionResult:
-        """Create the remaining jobs of a scan step, in chunks of one transaction each.
+        """Create the remaining jobs of a scan step, up to 1,000 per transaction.
 
-        Returns early, with `is_done` false, after about `ADMIT_TIME_SLICE_S` seconds.
+        If this takes longer than `ADMIT_TIME_SLICE_S` seconds, it stops and returns `is_done=False`.
         """
         clock = asyncio.get_running_loop().time
         until = clock() + ADMIT_TIME_SLICE_S
@@ -265,9 +265,9 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Record that the jobs of a large scan step are split between `count` child workflows (shards).
+        """Record that the jobs of a large scan step are split between several child workflows (shards).
 
-        Returns the shard numbers of the step's unfinished shards. The caller must start a workflow for each.
+        Returns the index of each unfinished shard. The caller must start a workflow for each one.
         """
         async with self._transaction() as conn:
             return await shards.open_shards(conn, UUID(request.run_id), request.step_id, request.count)

@@ -70,10 +70,9 @@ class LargeList:
 
 
 class LargeRecords(LazyRecords):
-    """The valid scan records in a large JSON list. To save memory, each iteration parses them again.
+    """The valid scan records in a large JSON list. To save memory, they are parsed anew on each iteration.
 
-    `len` and `count` reuse the counts from a complete iteration. If there has been none, they parse the whole
-    list.
+    Calling `len` or `count` parses the whole list, unless it has already been iterated to the end.
     """
 
     def __init__(self, category: Category, values: LargeList) -> None:
@@ -247,8 +246,8 @@ def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> Par
 def _build_excerpt(values: list[object]) -> str:
     """Return a job's first scan records as JSON text, for the job's error log.
 
-    Long text is truncated at a quotation mark, so that no string is cut in half. Half of a credential would
-    go undetected when the log is redacted.
+    Long text is truncated at a quotation mark, never inside a string. Otherwise a credential could be cut in
+    half, and redaction would no longer recognize it.
     """
     text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:

@@ -157,7 +157,7 @@ class SweepActivities:
                 return _to_result(counts, str(after))
 
     async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
-        """Apply an action to all rows in one transaction, or to each row separately if that fails.
+        """Apply an action to all rows in one transaction. If that fails, retry with one transaction per row.
 
         Returns the action's results and the number of rows for which it failed.
         """
@@ -195,10 +195,9 @@ class SweepActivities:
         return SweepPartResult(nudged, nudged)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
-        """Repair due times that a clock jump left far in the future.
+        """Make scan jobs and queued Temporal requests due now if their due time is implausibly far away.
 
-        This covers scan jobs, and the requests to Temporal that are queued in the database. They become due
-        now.
+        This can happen after the database's clock jumps.
         """
         async with self._pool.acquire() as conn, conn.transaction():
             count = await recovery.reschedule_commands(conn, PAGE_SIZE)
@@ -254,7 +253,10 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Record the job outcomes of batches that no workflow is waiting for. Then signal their runs."""
+        """Record the outcomes of scan jobs in batches that were abandoned by their Temporal workflow.
+
+        The scan runs that own these batches are then signaled to reload their state.
+        """
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]

@@ -20,7 +20,10 @@ RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notificati
 
 @dataclass
 class WorkPollInput:
-    """A request to claim and start work items. `lane` selects `general` or `extraction` items."""
+    """A request to claim and start queued background tasks (work items).
+
+    `lane` is `extraction` for the items that extract facts from documents, or `general` for all other items.
+    """
 
     lane: str
 

@@ -44,7 +44,7 @@ class Access:
 
     @property
     def actor(self) -> Actor:
-        """The identifier of the caller, which events record to show who made a change."""
+        """The caller's identity, which is recorded in events to show who made a change."""
         return Actor(str(self.principal.id), self.principal.actor_type, self.traceparent)
 
     def audit_context(self, reason: str | None) -> AuditContext:
@@ -85,8 +85,8 @@ def require_workspace(principal: Principal, scope: Scope) -> UUID:
     principal.require(scope)
     if principal.workspace_id is None:
         raise Forbidden(
-            "A platform key administers the installation and belongs to no workspace. "
-            "Use a workspace key for this request.",
+            "This request needs an API key that belongs to a workspace, but a platform-wide key was sent. "
+            "Use a workspace key instead.",
             code="key.scope",
         )
     return principal.workspace_id

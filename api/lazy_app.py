@@ -8,7 +8,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 
 class LazyApp:
-    """An ASGI app that imports and calls `factory` (`module:name`) on its first request."""
+    """An ASGI app that defers loading the real app until the first request.
+
+    `factory` names the function that builds the real app, as `module:function`.
+    """
 
     def __init__(self, factory: str, **options: object) -> None:
         self._load: Callable[[], ASGIApp] = lambda: resolve_name(factory)(**options)

@@ -70,7 +70,11 @@ class Mono:
 
 @dataclass(frozen=True)
 class Column:
-    """A table column. `value` gives each cell's content: the name of a row attribute, or `value(row)`."""
+    """A table column.
+
+    `value` is either the name of the row attribute to show, or a function that takes a row and returns the
+    cell's content.
+    """
 
     label: str
     value: str | Callable[[Any], object]
@@ -92,8 +96,9 @@ class Block:
 class Table(Block):
     """A table on a console page.
 
-    `bulk` lists the actions, such as cancelling, that the user can apply to several checked rows at once.
-    Each action receives the row ids in the form field `ids`. `key` names the row attribute that holds the id.
+    `bulk` lists the URL paths of actions that apply to all checked rows, such as `/work-items/retry`. The
+    action receives the ids of those rows in the form field `ids`. `key` names the row attribute that holds
+    the id.
     """
 
     rows: Sequence[Any]
@@ -210,7 +215,7 @@ class Gallery(Block):
 
 @dataclass(frozen=True)
 class Output(Block):
-    """A page section that streams a job's live output from the URL `path`."""
+    """A page section that shows a job's live output. `path` is the URL of the output stream."""
 
     path: str
 

@@ -29,7 +29,11 @@ _INPUT_TYPES: Final = {"boolean": "checkbox", "integer": "number", "date-time": 
 
 @dataclass(frozen=True)
 class Field:
-    """A form control. Unset attributes come from the field of the same name in the form's pydantic model."""
+    """One input of an HTML form.
+
+    Attributes that are not set, such as `label`, are taken from the matching field of the form's pydantic
+    model.
+    """
 
     name: str
     label: str = ""

@@ -55,10 +55,9 @@ class Context:
         return self.access.principal.has(scope)
 
     def query(self, model: type[ModelT]) -> ModelT:
-        """Parse the query parameters into `model`.
+        """Parse the request's query parameters into an instance of `model`.
 
-        A page that accepts query parameters must call this. If a page does not call it, requests to that page
-        are rejected when they have query parameters.
+        The console rejects a request that has query parameters unless the page's handler calls this method.
         """
         self.is_query_parsed = True
         return parse(model, self.values)

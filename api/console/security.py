@@ -93,7 +93,10 @@ def require_same_origin(request: Request) -> None:
 
 
 def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_COOKIE) -> None:
-    """Raise `Forbidden` (`console.csrf`) unless `submitted` is the CSRF token for the named cookie."""
+    """Check a form's CSRF token, and raise `Forbidden` (`console.csrf`) if it is invalid.
+
+    `cookie` is the name of the cookie from which the expected token is derived.
+    """
     value = get_cookie(request, cookie)
     if not value or not hmac.compare_digest(submitted.encode(), csrf_token(request, value).encode()):
         raise Forbidden(

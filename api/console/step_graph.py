@@ -64,7 +64,7 @@ class Graph(Block):
 
 
 def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
-    """Lay out a run's steps: each goes one column to the right of its dependencies, in the first free row."""
+    """Compute the diagram of a run's steps, placing each step to the right of its dependencies."""
     by_id = {step.step_id: step for step in steps}
     nodes: dict[str, Node] = {}
     occupied: defaultdict[int, set[int]] = defaultdict(set)

@@ -22,7 +22,7 @@ ProfileId = Annotated[UUID, Path(description="The config profile's id.")]
 
 @router.put("/definitions", responses=problems(Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
-    """Save a scan definition (a graph of scan steps), or add a version if its name already exists."""
+    """Save a scan definition (a graph of scan steps). If the name is in use, this saves a new version."""
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))

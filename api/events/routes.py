@@ -132,10 +132,10 @@ async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntry]:
-    """List the newest malformed entries of the event stream.
+    """List the newest event stream entries that could not be delivered because they are malformed.
 
-    For example, such an entry names no workspace or has an unknown event type. Requires a platform-wide API
-    key.
+    An entry is malformed if, for example, its workspace ID is missing or its event type is unknown. Requires
+    a platform-wide API key.
     """
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
@@ -143,10 +143,10 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
 
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete the records of malformed event stream entries that match a filter.
+    """Delete the records of malformed event stream entries. A filter selects which ones to delete.
 
-    For example, such an entry names no workspace or has an unknown event type. Requires a platform-wide API
-    key.
+    An entry is malformed if, for example, its workspace ID is missing or its event type is unknown. Requires
+    a platform-wide API key.
     """
     audit = access.audit_context(body.reason)
     return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -81,7 +81,7 @@ class DeadLetter(DeadLetterSummary):
 
 
 class UnroutableEntry(ResponseModel):
-    """A malformed event stream entry, such as one that names no workspace or has an unknown event type."""
+    """A malformed event stream entry, such as one with a missing workspace ID or an unknown event type."""
 
     id: UUID
     lane: str = Field(description="The first lane that read the entry.")

@@ -21,7 +21,7 @@ ExclusionId = Annotated[UUID, Path(description="The exclusion's id.")]
 @router.get("/exclusions")
 @router.get("/platform/exclusions", name="list_platform_exclusions")
 async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
-    """List the exclusions (what must not be scanned), including those that apply to all workspaces."""
+    """List the domains, hosts, networks and ports that must not be scanned, including platform-wide ones."""
     rows = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": rows})
 

@@ -118,7 +118,10 @@ async def delete_integration(
 async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Disable an integration. Until it is enabled, messages to it are logged as skipped. Idempotent."""
+    """Disable an integration. Idempotent.
+
+    While it is disabled, its messages are not sent and are recorded as skipped.
+    """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.disable_integration(access.conn, ref, audit))
 
@@ -140,7 +143,7 @@ async def enable_integration(
 async def rotate_signing_key(
     access: WriteIntegrations, resources: AppResources, integration_id: IntegrationId, response: Response
 ) -> IntegrationWithKey:
-    """Rotate a webhook's signing key. Deliveries are also signed with the previous key for 24 hours."""
+    """Replace a webhook's signing key. For 24 hours, requests are signed with both the old and new keys."""
     ref, key = _ref(access, integration_id), generate_signing_key()
     row = await service.rotate_signing_key(
         access.conn, ref, key, resources.keyring, access.audit_context(None)
@@ -150,9 +153,9 @@ async def rotate_signing_key(
 
 @router.post("/integrations/{integration_id}/test", status_code=202, responses=problems(NotFound, Conflict))
 async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
-    """Queue a test message for an integration. It is not retried if it fails.
+    """Queue a test message for an integration. The message is not retried if sending fails.
 
-    The response describes the message (a delivery). Poll that delivery to learn the outcome.
+    The response contains the message's ID. Poll the delivery with that ID to learn the outcome.
     """
     row = await replay.enqueue_test_delivery(access.conn, _ref(access, integration_id))
     return Delivery.model_validate(row)

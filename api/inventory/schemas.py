@@ -76,7 +76,7 @@ class _AssetEntry(_Entry):
 
 
 class Service(_AssetEntry):
-    """An open port of an asset and the service behind it."""
+    """An open port on a host, and the service that listens on it."""
 
     port: int
     protocol: str

@@ -14,7 +14,7 @@ from runlane.registry.runs.queries import JobFilter
 
 
 class PendingCheck(ResponseModel):
-    """The result of checking one possible reason why a job has not started."""
+    """One condition that can keep a job from starting, and whether it currently does."""
 
     reason: PendingReason
     is_blocking: bool
@@ -61,7 +61,7 @@ class StepDiagnosis(ResponseModel):
 
 
 class RunDiagnosis(ResponseModel):
-    """The pending jobs of each unfinished step of a run."""
+    """The reasons why a run's pending jobs have not started, listed for each unfinished step."""
 
     run_id: UUID
     status: RunStatus
@@ -108,9 +108,9 @@ class Job(ResponseModel):
 
 
 class RecordCounts(ResponseModel):
-    """How many records a job attempt produced (`read`), and how many of them were added to the inventory.
+    """Counts of the scan records that one attempt of a job produced.
 
-    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    `read` is the total. It is the sum of `merged` (added to the inventory), `duplicate` and `rejected`.
     """
 
     read: int = 0

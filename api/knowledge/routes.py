@@ -83,7 +83,7 @@ async def change_knowledge_settings(
 
 @router.get("/knowledge/pack")
 async def get_pack(access: ReadKnowledge) -> KnowledgePack:
-    """Get the knowledge base's extraction rules (pack), the YAML that says which facts to look for."""
+    """Get the pack: the YAML rules that say which facts the knowledge base extracts from documents."""
     session = await read_session(access.conn, access.workspace_id)
     return KnowledgePack(yaml=session.settings.pack or default_pack_text())
 
@@ -133,9 +133,9 @@ async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
     "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
 )
 async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
-    """Raise the processing level of a knowledge base document.
+    """Make a knowledge base document searchable, and optionally extract facts from it.
 
-    Mode `retrieval` makes its text searchable. Mode `graph` also extracts facts from it.
+    Set `mode` to `retrieval` to index its text for search, or to `graph` to also extract facts.
     """
     await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
     return await get_source(access, source_id)
@@ -200,10 +200,10 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
 
 @router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
 async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Submit manual corrections to the knowledge base, which are applied in the background.
+    """Submit manual corrections to the knowledge base. They are applied in the background.
 
     A correction can accept or retract a statement extracted from a document, override a fact, or add an
-    alias.
+    alternative name for an advisory or product.
     """
     item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
     return QueuedWork(item_id=item_id)
@@ -213,8 +213,8 @@ async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWo
 async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
     """Run the knowledge base's daily refresh now.
 
-    The refresh downloads the documents that were added by URL again. It also flags a fact as stale if no
-    document has confirmed that fact for a long time.
+    The refresh downloads a new copy of each document that was added by URL. It also flags a fact as stale if
+    no document has confirmed that fact for a long time.
     """
     item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
     return QueuedWork(item_id=item_id)

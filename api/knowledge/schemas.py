@@ -30,13 +30,13 @@ class SourceRequest(RequestModel):
 
 
 class UpgradeRequest(RequestModel):
-    """How far to process a document: `retrieval` makes it searchable, and `graph` also extracts facts."""
+    """A request to make a document searchable (`retrieval`), or to also extract facts from it (`graph`)."""
 
     mode: Literal["retrieval", "graph"] = "graph"
 
 
 class PatchRequest(ReasonRequest):
-    """Corrections to the knowledge base, which are applied in order and atomically."""
+    """A list of corrections to the knowledge base. They are applied in order, in one transaction."""
 
     patches: list[Patch] = Field(min_length=1, max_length=100)
 
@@ -53,7 +53,7 @@ class KnowledgeSettingsRequest(ReasonRequest):
 
 
 class KnowledgePack(ResponseModel):
-    """The YAML rules (pack) that say which facts the knowledge base extracts from documents."""
+    """The YAML rules that say which facts the knowledge base extracts from documents."""
 
     yaml: str
 

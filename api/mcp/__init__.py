@@ -1,1 +1,1 @@
-"""The Model Context Protocol endpoint, which exposes work queue operations as tools for agents."""
+"""The Model Context Protocol (MCP) endpoint, through which AI agents use work items and scan results."""

@@ -86,7 +86,10 @@ async def save_notification_rule(access: WriteNotifications, body: NewNotificati
 async def delete_notification_rule(
     access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None
 ) -> NotificationRule:
-    """Delete a notification rule. Deleting the rule named `default` restores the built-in one."""
+    """Delete a notification rule.
+
+    A rule named `default` overrides the built-in default rule. Deleting it restores the built-in rule.
+    """
     row = await rules.delete_rule(access.conn, access.workspace_id, rule_id, access.audit_context(reason))
     return NotificationRule.model_validate(row)
 

@@ -17,9 +17,9 @@ from workflows.starters import RunToStart
 
 @dataclass(frozen=True, slots=True)
 class RerunResponder:
-    """A FastAPI dependency for the routes that rerun a job or a run.
+    """A FastAPI dependency that builds the response to a request to rerun a job or a run.
 
-    It builds their response and, if the rerun created a new run, starts that run's Temporal workflow.
+    If the request creates a new run, this also starts that run's Temporal workflow.
     """
 
     response: Response

@@ -151,7 +151,7 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
 
 @router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> PriorityChanged:
-    """Set the priority of a run, including its unfinished and future jobs."""
+    """Set the priority of a run. It applies to the run's unfinished jobs and to those created later."""
     audit = access.audit_context(body.reason)
     result = await priority.set_run_priority(access.conn, access.workspace_id, run_id, body.priority, audit)
     return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
@@ -195,7 +195,7 @@ async def cancel_step(
 async def set_step_priority(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
 ) -> PriorityChanged:
-    """Set the priority of a step, including its unfinished and future jobs."""
+    """Set the priority of a step. It applies to the step's unfinished jobs and to those created later."""
     step = StepIdentity(access.workspace_id, run_id, step_id)
     result = await priority.set_step_priority(
         access.conn, step, body.priority, access.audit_context(body.reason)

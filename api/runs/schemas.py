@@ -94,10 +94,9 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """A group of jobs that produced no result. They belong to the same scan step and share one reason.
+    """Jobs of one scan step that all produced no result for the same reason, such as an unreachable host.
 
-    For example, the reason may be that their hosts were unreachable. `status` says whether the jobs failed,
-    were cancelled, were skipped or were inconclusive.
+    `status` says whether the jobs failed, were cancelled, were skipped or were inconclusive.
     """
 
     step_id: str
@@ -157,7 +156,7 @@ class PriorityChanged(ResponseModel):
 
 
 class Rerun(ResponseModel):
-    """The response to a request to rerun a job, step or run. It identifies where the work is repeated."""
+    """The response to a request to rerun a job, step or run. `run_id` is the run with the new jobs."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
     job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")

@@ -1,7 +1,7 @@
 """Starts a new run's Temporal workflow directly from the API process, so that the run begins sooner.
 
-A failure here is harmless. The request to start the workflow is also stored in the database. A background
-task reads the stored request and tries again.
+If this fails, the run still starts: a background task retries from a start request that is stored in the
+database.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ class RunStarter:
     async def close(self) -> None:
         """Cancel any unfinished attempts to start workflows.
 
-        Those starts are retried later from the database.
+        No run is lost: each start request is also stored in the database and is retried later.
         """
         tasks = list(self._tasks)
         for task in tasks:

@@ -79,7 +79,7 @@ class NewSchedule(NewRun):
 
     @property
     def run(self) -> dict[str, object]:
-        """The settings of the runs to start, in the form stored in the database."""
+        """The settings for the scans that this schedule starts, in the form stored in the database."""
         return self.model_dump(mode="json", include=_RUN_FIELDS)
 
     @property
@@ -108,12 +108,12 @@ class ScheduleUpdate(RequestModel):
 
     @property
     def run(self) -> dict[str, object]:
-        """The changed settings of the runs that the schedule starts."""
+        """The fields of this update that configure the scans, such as `targets` and `priority`."""
         return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
     def spec(self) -> dict[str, object]:
-        """The changed settings that determine when the schedule starts runs."""
+        """The fields of this update that configure the timing, such as `cron` and `time_zone`."""
         fields = {
             name: value
             for name, value in self._provided_fields().items()

@@ -40,7 +40,7 @@ async def get_statistics(
 
 @router.get("/workspace/summary")
 async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
-    """Summarize the workspace: its current assets, its open findings, and today's job count per outcome."""
+    """Get the workspace's counts of current assets, open findings and today's jobs by outcome."""
     row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
     today = await daily.read_today(access.conn, access.workspace_id, select_metrics(["jobs"]))
     return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)

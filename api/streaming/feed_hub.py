@@ -43,8 +43,8 @@ class CloseReason(Enum):
 class FeedSubscriber:
     """One client's queue of live events or notifications.
 
-    Only items with a sequence number above `start` are queued. `first` is the oldest sequence number that the
-    database still held when the client subscribed, so a replay can go back no further.
+    Only items with a sequence number above `start` are queued. `first` is the sequence number of the oldest
+    item that was in the database when the client subscribed.
     """
 
     feed_filter: FeedFilter

@@ -84,10 +84,11 @@ async def stream_notifications(
     query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Stream the caller's notifications.
+    """Stream the caller's notifications as server-sent events.
 
-    A notification that summarizes similar events is sent again whenever an event is added to it. A `resync`
-    event means that the missed notifications cannot be replayed; fetch them with `GET /v1/notifications`.
+    A summary notification, which covers several similar events, is sent again each time it is updated. If a
+    reconnecting client has missed notifications that cannot be replayed, it receives `resync` and should
+    fetch them with `GET /v1/notifications`.
     """
     workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
     feed_filter = FeedFilter(workspace_id, principal.inbox, tuple(query.type), query.severity)

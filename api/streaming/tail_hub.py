@@ -33,7 +33,7 @@ _MAX_BACKLOG: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class OutputChunk:
-    """Consecutive output lines from one attempt of a job. `first` is the number of the first line."""
+    """Consecutive output lines of one job attempt. `first` is the line number at which they start."""
 
     attempt: int
     first: int

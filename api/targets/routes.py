@@ -98,7 +98,10 @@ async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
 
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
-    """Move a target into an internal network or out of one. Its pending jobs move with it. Idempotent."""
+    """Move a target into an internal network or out of one. Idempotent.
+
+    The target's pending jobs are requeued for the scan workers that serve its new location.
+    """
     conn, audit = access.conn, access.audit_context(body.reason)
     return Target.model_validate(
         await service.move_target(conn, access.workspace_id, target_id, body.network, audit)
@@ -121,7 +124,7 @@ async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group
 @router.post("/target-groups", status_code=201, responses=problems(Conflict))
 @emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=GROUP_METADATA)
 async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
-    """Create a target group. Targets that have all of its `tags` belong to it automatically."""
+    """Create a target group. A target joins it automatically if the target has all of the group's `tags`."""
     conn, creator = access.conn, access.principal.name
     group = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
     return with_etag(response, GroupDetail.model_validate(group))

@@ -118,7 +118,7 @@ class GroupPatch(RequestModel):
 
 
 class GroupMembers(ReasonRequest):
-    """The targets to add or remove. Set at least one of `targets`, `values` and `tags`."""
+    """The targets to add to or remove from a group. Set at least one of `targets`, `values` and `tags`."""
 
     targets: list[UUID] = Field(default_factory=list, max_length=10_000, description="Target IDs.")
     values: list[Annotated[Printable, StringConstraints(max_length=253)]] = Field(

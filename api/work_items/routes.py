@@ -79,7 +79,10 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Count work items, grouped by kind, status and lane (`general` or `extraction`)."""
+    """Count work items, grouped by kind, status and lane.
+
+    The lane is `extraction` for items that extract facts from documents, and `general` for all others.
+    """
     found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 

@@ -244,7 +244,10 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of work items with the same kind, status and lane (`general` or `extraction`)."""
+    """The number of work items that have the same kind, status and lane.
+
+    `lane` is `extraction` for items that extract facts from documents, and `general` for all others.
+    """
 
     lane: str
     kind: str

@@ -1,1 +1,1 @@
-"""The protocol that scan workers call. Worker administration is in `api.workers`."""
+"""The HTTP API that scan workers call. The routes for administering workers are in `api.workers`."""

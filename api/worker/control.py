@@ -127,10 +127,10 @@ class ControlHub:
             await asyncio.wait(tasks)
 
     def is_first_rejection(self, incarnation: UUID) -> bool:
-        """Return True the first time that this is called for a rejected scan worker process.
+        """Record that the API refused a scan worker process, and return True if this is the first time.
 
-        `incarnation` is the id of that process. A rejected process keeps retrying, and callers use this to
-        report the rejection only once.
+        `incarnation` is the id of that process. A refused process keeps retrying, but should be reported only
+        once.
         """
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
@@ -204,8 +204,8 @@ class ControlHub:
     async def _confirm(self) -> None:
         """Record which scan workers are connected to this API process, and mark lost workers as offline.
 
-        A worker is lost if no API process has reported it as connected for `SILENT_S` seconds. A database
-        outage makes all workers look lost, so none is marked offline for `SILENT_S` seconds after an outage.
+        A worker is lost if no API process has recorded it as connected for `SILENT_S` seconds. Nothing can be
+        recorded during a database outage, so workers get another `SILENT_S` seconds once the outage ends.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:

@@ -107,7 +107,7 @@ async def _rejoin(
 async def _report_rejection(
     request: Request, conn: Connection, worker: Worker, incarnation: UUID, reason: str
 ) -> None:
-    """Publish an event for a rejected worker process, but only the first time that it is rejected."""
+    """Publish an event saying that the API refused a scan worker process. Do this only once per process."""
     if get_resources(request).control.is_first_rejection(incarnation):
         await fleet_service.publish_rejection(conn, worker, incarnation, reason)
 
@@ -257,9 +257,9 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
 
 
 async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
-    """Await `part`, which handles one job batch of a bulk request. Return None if it raises an error.
+    """Await one part of a bulk request and return its result, or None if that part raises an error.
 
-    A database outage is not caught, so it fails the whole request.
+    A database outage is the exception: that error propagates and fails the whole request.
     """
     try:
         return await part
@@ -337,9 +337,9 @@ async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Map
 async def _stage_upload(
     resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
 ) -> staging.StagingResult:
-    """Store a scan worker's report of finished jobs. The report refers to an uploaded file of scan records.
+    """Store a scan worker's report of finished jobs whose scan records were uploaded as a separate file.
 
-    The file must exist in object storage, and the worker that sent the report must have uploaded it.
+    The file must exist in object storage, and must have been uploaded by the same worker.
     """
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)
@@ -393,8 +393,8 @@ def _object_ref(uploaded: ObjectBody, dispatch: DispatchContext) -> staging.Obje
     # Any other key could name another tenant's result, which the merge would then delete.
     if not is_object_key(uploaded.key, dispatch.workspace_id, dispatch.dispatch_id):
         raise Invalid(
-            f"The object key does not belong to job batch '{dispatch.dispatch_id}'. "
-            "Use the key that the API issued for this upload.",
+            f"The uploaded result's object storage key is not valid for job batch '{dispatch.dispatch_id}'. "
+            "Use the key that the API returned with the upload URL.",
             code="result.object",
         )
     return staging.ObjectRef(uploaded.key, uploaded.size, bytes.fromhex(uploaded.sha256))

@@ -57,8 +57,8 @@ class JoinBody(_Body):
     def _has_slots_for_all(self) -> Self:
         if set(self.slots) != set(self.toolsets):
             raise ValueError(
-                "`slots` (the number of concurrent jobs per toolset) must have exactly one entry for each "
-                "name in `toolsets`."
+                "The keys of `slots` must match the names in `toolsets`. For each toolset (group of scan "
+                "tools), `slots` gives the number of job batches that the worker can run at once."
             )
         return self
 
@@ -138,7 +138,7 @@ class JobOutcomeBody(_Body):
 
 
 class TailBody(_Body):
-    """Output lines of a running job. `first` is the number of the first line."""
+    """Consecutive output lines of a running job. `first` is the line number at which they start."""
 
     job_id: UUID
     attempt: Attempt

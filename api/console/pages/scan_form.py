@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """The fields of the console's scan form that are not part of the REST API's request to start a scan."""
+    """The extra fields that the console's scan form offers in addition to those of the REST API."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None
@@ -54,7 +54,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
 async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
     """Convert the submitted scan form to the fields of a request to start a run.
 
-    Each host in the form that is not yet a scan target is created as one.
+    This also creates a scan target for each entered host that does not have one yet.
     """
     if not (body.hosts or body.tags or body.groups):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
