@@ -64,10 +64,9 @@ def _root(folder: Path) -> bytes:
 
 
 def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]:
-    """Yield the files and links to add to the image for one line of `root.txt`.
+    """Translate one line of `root.txt`, the list of an image's contents, into files and symbolic links.
 
-    `root.txt` lists the image's contents. Each result is a pair `(source, path in the image)`. The source is
-    a local file or a link's target.
+    Yields `(local path, path in the image)` for a file, and `(link target, path in the image)` for a link.
     """
     match words:
         case ["file", source]:

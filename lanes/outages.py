@@ -33,5 +33,8 @@ def is_outage(error: BaseException) -> bool:
 
 
 def is_lock_lost(error: BaseException) -> bool:
-    """Return whether an error means that PostgreSQL is down, so that an event consumer has lost its lock."""
+    """Return whether an error is caused by a PostgreSQL outage.
+
+    Such an outage ends an event consumer's transaction, and so releases the lock that the consumer held.
+    """
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

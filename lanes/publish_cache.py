@@ -28,7 +28,7 @@ MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
 class CachedEvents:
     """Consecutive events from the in-memory cache of published events, with their Redis stream ids.
 
-    `entry_ids` starts with the id of the entry before the first event, followed by one id per event.
+    `entry_ids[1:]` are the ids of `events`. `entry_ids[0]` is the id of the stream entry just before them.
     """
 
     events: Sequence[BusEvent]
@@ -51,10 +51,10 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Mark a batch of events as being published for the duration of the `with` block.
+        """Make this process's event consumers wait while the `with` block publishes a batch of events.
 
-        Meanwhile, event consumers wait briefly in `wait_until_settled`, so that they can read the whole batch
-        at once.
+        They can then read the whole batch at once. They wait in `wait_until_settled`, for at most
+        `MAX_PUBLISH_WAIT`.
         """
         self._is_settled.clear()
         try:

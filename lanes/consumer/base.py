@@ -64,9 +64,9 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events that a consumer last passed to its handler, and the time of that call.
+    """A record of the latest call to the event handler, kept so that its events can be retried on failure.
 
-    If the call fails, the consumer retries the events up to sequence number `last` one at a time.
+    `last` is the sequence number at which the batch ends.
     """
 
     events: Sequence[BusEvent] = ()
@@ -120,7 +120,8 @@ class LaneConsumer(ABC):
     async def _process_batch(self, position: LanePosition) -> HandledBatch:
         """Read and handle one batch of events.
 
-        The caller has opened a transaction and locked the consumer.
+        The caller must be in a transaction and hold the lock that keeps other processes from running this
+        consumer.
         """
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -212,9 +213,10 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Tell Redis not to deliver events that this consumer has already handled from the in-memory cache.
+        """Move this consumer's Redis read position past events that it has already handled.
 
-        If Redis cannot skip the events, it delivers them, and the consumer discards them as duplicates.
+        The consumer got these events from the in-memory cache, so Redis has not delivered them. If the
+        position cannot be moved, Redis delivers them later and the consumer discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
@@ -284,9 +286,10 @@ class LaneConsumer(ABC):
     ) -> HandledBatch:
         """Pass consecutive events to the handler, and save the consumer's new position in the stream.
 
-        `is_new` is True if the consumer is reading these events for the first time. If the batch has failed
-        before, only its first event is handled, so that repeated calls find the bad event. An error from the
-        handler is raised and rolls back the transaction.
+        A batch that has failed before is retried one event per call, to find the event that caused the
+        failure. If the handler raises, the error propagates and the transaction is rolled back.
+
+        `is_new` is True if the consumer is reading these events for the first time.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)

@@ -6,11 +6,16 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class LaneCounters:
-    """The events that one consumer has processed since it last saved its statistics, counted by outcome.
+    """Counts of the events that one consumer has processed since it last saved its statistics.
 
-    The outcomes are `acked` (handled or given up on), `skipped` (the consumer does not want the event's
-    type), `unknown` (could not be decoded), `failed` (one failed attempt), `dead` (given up on) and `lost`
-    (deleted before it was read).
+    The keys of `counts` include:
+
+    - `acked`: Events that need no further attempt. This includes the `dead` ones.
+    - `dead`: Events that failed too often and were moved to the dead-letter table.
+    - `failed`: Failed attempts. One event can count several times.
+    - `skipped`: Events of a type that the consumer does not handle.
+    - `unknown`: Events that could not be decoded.
+    - `lost`: Events that were deleted before the consumer read them.
     """
 
     counts: Counter[str] = field(default_factory=Counter)

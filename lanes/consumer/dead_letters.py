@@ -1,7 +1,7 @@
 """Storage of the events that a consumer could not handle (dead letters).
 
-Each one is stored as a database row and copied to Redis. The copy is written before the row is committed, so
-a rollback can cause the copy to be written again. Such duplicates are ignored.
+Each dead letter is stored as a database row and also copied to Redis. Redis keeps only one copy, even if the
+database transaction is rolled back and repeated.
 """
 
 from datetime import UTC, datetime

@@ -24,7 +24,11 @@ class LaneMessage:
 
     @property
     def outcome(self) -> str:
-        """The name of this message's outcome in the statistics: `acked`, `skipped` or `unknown`."""
+        """The name of the counter that this message is counted under.
+
+        It is `acked` for an event to handle, `skipped` for an event to skip and `unknown` for a malformed
+        entry.
+        """
         if self.error:
             return "unknown"
         return "acked" if self.event else "skipped"

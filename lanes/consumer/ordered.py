@@ -58,12 +58,13 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover events that were missing from a Redis read, up to sequence number `until`.
+        """Recover the events missing between the last handled event and the one just read from Redis.
 
-        If `is_new` is set, that read asked only for new entries, so the missing events may be among the
-        unacknowledged ones. This method then only makes the next iteration read the unacknowledged entries.
+        `until` is the sequence number of the last missing event.
 
-        If `is_new` is not set, this method reads the missing events from the outbox table and handles them.
+        Normally, the missing events are read from the outbox table and handled. However, if the Redis read
+        covered only new entries (`is_new`), they may still be in Redis as unacknowledged entries. In that
+        case nothing is handled now, and the consumer's next read looks for them there.
         """
         if is_new:
             self._pending_cursor = "0"

@@ -32,11 +32,10 @@ class Sink(Protocol):
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Filter out the events that this handler would ignore, and return the rest.
+        """Return the events that this handler needs. By default, that is all of them.
 
-        Filtering is optional. It saves database writes, because the consumer writes a row for each returned
-        event to detect duplicates. If Redis redelivers an event that was filtered out, this method must
-        filter it out again.
+        Override this to save database writes: to detect duplicates, the consumer stores the id of every
+        returned event. An event that was left out once must also be left out if it is redelivered.
 
         This method is not called if `is_ordered` is set.
         """

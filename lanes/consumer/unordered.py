@@ -55,9 +55,10 @@ class UnorderedConsumer(LaneConsumer):
         return await self._handle(position, messages, {message.sequence for message in retries})
 
     async def _advance_position(self, position: LanePosition) -> LanePosition:
-        """Return `position` with `last_seq` raised to the number up to which all events have been handled.
+        """Return a copy of `position` whose `last_seq` is just before the oldest unacknowledged event.
 
-        For example, if the oldest unacknowledged event has sequence number 8, `last_seq` becomes 7.
+        For example, if that event has sequence number 8, `last_seq` becomes 7. If every event has been
+        acknowledged, `last_seq` becomes the number of the last event read.
         """
         oldest = await self._reader.oldest_pending()
         if oldest is None:
@@ -121,10 +122,11 @@ class UnorderedConsumer(LaneConsumer):
     async def _deliver_all(
         self, done: HandledBatch, messages: list[LaneMessage], retries: Container[int]
     ) -> None:
-        """Pass events to the handler, and add each one that needs no further attempt to `done`.
+        """Pass events to the handler, as one batch where possible.
 
-        An event is passed on its own if its sequence number is in `retries`. The others are passed as one
-        batch, and then one at a time if that batch fails.
+        If the batch fails, its events are passed again one at a time. Events whose sequence numbers are in
+        `retries` are always passed one at a time. Every event that needs no further attempt is added to
+        `done`.
         """
         new_events = [item.event for item in messages if item.event and item.sequence not in retries]
         is_done = await self._try_batch(new_events)

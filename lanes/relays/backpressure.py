@@ -1,7 +1,7 @@
 """Slows the publishing of events from the outbox table to Redis when the consumers fall behind.
 
-The backlog then stays in the outbox, where a busy workspace cannot delay the others, because publishing takes
-events from each workspace in turn. If the backlog were in Redis, every new event would wait behind all of it.
+This keeps a busy workspace from delaying the others. While events wait in the outbox, the publisher can take
+them from each workspace in turn. Once they are in Redis, their order is fixed.
 
 Publishing waits for a slow consumer only for a limited time. Redis may then delete events that the consumer
 has not read, and the consumer reads those from the outbox instead.
@@ -83,10 +83,10 @@ class Pacer:
         return 0 if self.hold else capacity
 
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many more events fit in the Redis stream without pushing out any unhandled ones.
+        """Return how many events can be published before Redis would have to delete unhandled ones.
 
-        The stream has a maximum length, so a slow consumer can block publishing. After `MAX_BRAKE_TIME` of
-        waiting, a full batch is allowed anyway.
+        Redis deletes the oldest events when the stream reaches its maximum length. If a slow consumer has
+        held up publishing for `MAX_BRAKE_TIME`, this allows `READ_LIMIT` events regardless.
         """
         full = min(READ_LIMIT, self._brake_lead)
         capacity = READ_LIMIT if bus.slowest is None else min(full, bus.slowest + self._brake_lead - last)

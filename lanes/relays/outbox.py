@@ -88,9 +88,10 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Position:
-    """The position in the Redis stream at which publishing continues: after sequence number `last`.
+    """The point at which publishing to the Redis stream continues.
 
-    `base` is set only if the stream is empty, and is the sequence number of the first event to publish.
+    The next event to publish has the sequence number `last + 1`. If the stream is empty, `base` holds that
+    number too. Otherwise `base` is None.
     """
 
     last: int
@@ -222,8 +223,8 @@ class OutboxRelay:
     ) -> list[BusEvent] | None:
         """Return the next events to publish, giving sequence numbers to those that have none yet.
 
-        Returns None if another process has taken over publishing or has assigned numbers in the meantime. The
-        caller must then look up `position` again.
+        Returns None if another process has taken over publishing or has assigned sequence numbers. `position`
+        may then be outdated, so the caller must find the end of the Redis stream again.
         """
         if bus.last_seq > position.last:
             return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)

@@ -16,7 +16,10 @@ class NotificationSink(Sink):
         return may_notify(event_type)
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Return how many of the events to handle in one transaction. More recipients mean fewer events."""
+        """Return how many of `events` to handle in one transaction.
+
+        The limit keeps one transaction from creating too many notifications.
+        """
         return await notification_service.choose_batch_size(conn, events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:

@@ -77,9 +77,9 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Check one chunk of assets against one project's rules, and update which of them belong to it.
+    """Update which assets belong to a project (a set of assets selected by rules).
 
-    A project is a rule-based set of assets. Returns False if no project has assets left to check.
+    One call checks one chunk of assets for one project. Returns False if no project has assets left to check.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)

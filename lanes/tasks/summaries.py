@@ -32,9 +32,10 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Update which run is shown as each target's latest, for one batch of targets whose runs have changed.
+    """Update the "latest run" shown for each target, after the target's runs have changed.
 
-    Returns the number of targets in the batch, or 0 if another process is updating target summaries.
+    One call updates one batch of targets and returns its size. Returns 0 if another process is updating
+    target summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0

@@ -171,8 +171,8 @@ class AuditEntry:
 
     `workspace_id` is None if the action affects all workspaces.
 
-    `ordinal` tells repeats of an action apart: entries with the same action, subject and ordinal are logged
-    only once. Pass None to log every repeat.
+    `ordinal` is a deduplication key: entries with the same action, subject and ordinal are logged only once.
+    Pass None to turn deduplication off.
     """
 
     action: AuditAction
@@ -190,8 +190,8 @@ class AuditEntry:
 class RequestAuditEntry:
     """An API request that changed a resource (`subject`), to be written to the audit log.
 
-    `leaf` is the type of event to emit. `ordinal` is the resource's new version, which keeps two changes to
-    the same resource from being treated as duplicates.
+    `leaf` is the type of event to emit. `ordinal` is a deduplication key. Pass the resource's new version, so
+    that each change is logged once.
     """
 
     leaf: Leaf[Any]

@@ -249,8 +249,8 @@ class LanePosition:
 
     The consumer has read all events up to `read_seq`, and has finished handling all events up to `last_seq`.
 
-    A redelivered event is always a duplicate if its sequence number is at most `inbox_start_seq`. An event
-    with a higher number is a duplicate if its id is in the table `lane_inbox`.
+    The table `lane_inbox` records the ids of handled events, to detect duplicates. It is consulted only for
+    events after `inbox_start_seq`. Earlier events are always treated as duplicates.
     """
 
     last_seq: int

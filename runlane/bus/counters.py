@@ -15,9 +15,10 @@ LOG_INTERVAL_S: Final = 60.0
 
 
 class PublishFailureCounter:
-    """Counts and logs the events that could not be published for one reason, such as being too large.
+    """Counts and logs events that could not be published.
 
-    Each event type has its own count, and is logged at most once per `LOG_INTERVAL_S`.
+    Each instance covers one cause of failure, such as oversized events. It counts each event type separately,
+    and logs at most one message per type every `LOG_INTERVAL_S` seconds.
     """
 
     def __init__(self, log_event: str, counter: Counter) -> None:

@@ -261,9 +261,8 @@ async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
 async def prune(conn: Connection, limit: int) -> int:
     """Delete up to `limit` old failed events (dead letters), and return how many were deleted.
 
-    A dead letter is kept for the period `RETENTION`. The period starts at `redriven_at`, or at `created_at`
-    if `redriven_at` is not set. A dead letter is deleted sooner if its workspace has `MAX_PER_WORKSPACE`
-    newer ones.
+    A dead letter expires once `RETENTION` has passed since its creation, or since its successful retry if it
+    had one. In addition, each workspace keeps only its newest `MAX_PER_WORKSPACE` dead letters.
     """
     return await query.execute(conn, _PRUNE, RETENTION, MAX_PER_WORKSPACE, limit)
 

@@ -87,9 +87,11 @@ class _NewBatch:
 async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
     """Insert events into the outbox in order, to be published after the transaction commits.
 
-    Duplicates are not detected, so a caller that may be retried must insert events only if it changed
-    something. Do not make this the transaction's first write or row lock, or publishing may be delayed (see
-    `Watermark`).
+    Call this only after the transaction has written or locked a row. Otherwise the events may be published
+    late (see `Watermark`).
+
+    Duplicates are not detected. Code that may be retried should therefore call this only when it has actually
+    changed the database.
 
     With `notify`, the publishing task is woken on commit. Otherwise it finds the events within half a second.
 
@@ -188,10 +190,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """How many events a consumer may fall behind before publishing stops waiting for it.
+    """How many events a consumer may fall behind before the publisher stops slowing down for it.
 
-    Publishing to Redis normally slows down to let consumers catch up. `live` is the limit for consumers with
-    a recent heartbeat. `active` is the limit for consumers that saved their position in the last few seconds.
+    `live` applies to consumers that are running, as shown by a recent heartbeat. `active` applies to
+    consumers that are making progress, as shown by a position saved in the last few seconds.
     """
 
     live: int
@@ -203,7 +205,10 @@ NO_LAG_LIMITS: Final = LagLimits(2**62, 2**62)
 
 @dataclass(frozen=True, slots=True)
 class SequencedBatch:
-    """Outbox events that have just been given consecutive sequence numbers, starting at `before + 1`."""
+    """Outbox events that have just been given consecutive sequence numbers.
+
+    `before` is the highest number that had been assigned before this batch.
+    """
 
     before: int
     events: list[BusEvent]
@@ -230,10 +235,10 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Raise `last_id` if the snapshot `bus` shows that this is safe.
+        """Move the watermark forward, if the transactions that could commit rows below it have ended.
 
-        The publishing task searches for new events only in outbox rows with ids above `last_id`. So `last_id`
-        must stay below any id that a running transaction might still commit.
+        The watermark (`last_id`) is the outbox row id above which the publisher searches for new events.
+        `bus` shows which transactions may still be running.
         """
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
@@ -357,9 +362,9 @@ OLDEST_UNPUBLISHED_AT: Final = """least(
 async def read_snapshot(
     conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
 ) -> BusSnapshot:
-    """Read which events are waiting to be published to Redis, and how far the consumers have read.
+    """Check whether events are waiting to be published to Redis, and how far the consumers have read.
 
-    The search for new events skips the outbox rows with ids up to `after_id`.
+    To save time, only outbox rows with ids above `after_id` are searched for new events.
     """
     (row,) = await conn.fetch(
         _SNAPSHOT, after_id, LANE_DEAD_AFTER, lag_limits.live, LANE_ACTIVE_WITHIN, lag_limits.active
@@ -372,11 +377,12 @@ async def assign_sequences(
 ) -> SequencedBatch | None:
     """Give sequence numbers to about `limit` new events in the outbox, and return those events.
 
-    Workspaces take turns, starting with the one after `after_workspace`. Each workspace's events keep their
-    order. Outbox rows with ids up to `after_id` are skipped. Returns None if another process is assigning
-    numbers.
+    For fairness, events are taken from each workspace in turn, starting with the next workspace after
+    `after_workspace`. Each workspace's events keep their order. Only outbox rows with ids above `after_id`
+    are searched.
 
-    Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap.
+    Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
+    None if another process is assigning numbers.
     """
     # A row can hold several events and is never split, so `limit` may be exceeded.
     if not await try_lock(conn, RELAY_ITERATION):

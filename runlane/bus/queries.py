@@ -1,5 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Event listings and counts. The outbox holds all events for 7 days; older ones come from the audit log."""
+"""Queries that list and count events.
+
+Every event stays in the outbox table for 7 days. After that, an event is listed only if it is in the audit
+log.
+"""
 
 from dataclasses import astuple, dataclass
 from datetime import datetime
@@ -90,8 +94,8 @@ class EventRow:
 class EventListing:
     """One page of a list of events.
 
-    The list is complete only for sequence numbers above `complete_after`. Older events have been deleted,
-    except for those in the audit log.
+    Events with sequence numbers up to `complete_after` have expired. They are listed only if they are in the
+    audit log.
     """
 
     items: list[EventRow]

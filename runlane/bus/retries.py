@@ -80,9 +80,9 @@ class FailureTracker:
         return await self._call_or_reset(mark)
 
     async def clear_in_flight(self) -> None:
-        """Record that no event is being handled, so that a later crash does not count as an event's failure.
+        """Remove the Redis marker that says which event this consumer is handling. Ignore Redis errors.
 
-        Redis errors are ignored.
+        If the marker stayed, a later crash would be blamed on that event.
         """
         if self._has_in_flight:
             self._has_in_flight = False
@@ -134,7 +134,7 @@ class FailureTracker:
         return await cast("Awaitable[list[bytes | None]]", self._redis.hmget(self._key, fields))
 
     async def _call_or_reset(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        """Run a Redis call. If the hash of failure counts is corrupt, delete the hash and retry once."""
+        """Run a Redis call on the stored failure counts. If they are corrupt, delete them and retry once."""
         try:
             return await call()
         except (ResponseError, ValueError, OverflowError) as error:

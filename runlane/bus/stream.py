@@ -203,7 +203,8 @@ class PendingEntry:
 class DeadLetterCopy:
     """The copy in Redis of an event that a consumer could not handle (a dead letter).
 
-    Only one copy is stored per `key`. `workspace_id` may be None if the event could not be decoded.
+    `key` identifies the dead letter, so that it is not copied twice. `workspace_id` may be None if the event
+    could not be decoded.
     """
 
     workspace_id: UUID | None
@@ -219,8 +220,8 @@ class GroupLost(Exception):
 def connect(url: str, *, block_s: float = 0.0) -> Redis:
     """Create a Redis client that has one connection and never retries a command.
 
-    `block_s` is the longest time for which the caller will ask a read to block. It is added to the socket
-    timeout.
+    For blocking reads, set `block_s` to the longest wait in seconds. The socket timeout is extended by that
+    much.
     """
     tls: dict[str, Any] = {"ssl_ca_certs": ca_file()} if url.startswith("rediss://") else {}
     return Redis.from_url(
@@ -281,9 +282,9 @@ class StreamPublisher:
     async def publish(self, events: Sequence[BusEvent], base: int | None = None) -> PublishResult:
         """Append events to the Redis stream, stopping at the first event that is out of sequence.
 
-        An event is in sequence if its number is one higher than that of the stream's last event. A retry
-        therefore never appends an event twice. If the stream is empty, `base` must be the sequence number of
-        `events[0]`.
+        For example, if the stream ends with sequence number 7, only event 8 is accepted next. A retry
+        therefore never appends an event twice. To start an empty stream, pass the first event's sequence
+        number as `base`.
         """
         # For large batches, a WATCH transaction needs a third of the CPU time of the Lua script.
         try:
@@ -347,9 +348,9 @@ class StreamPublisher:
             await self._redis.delete(names.EVENT_STREAM)
 
     async def _delete_if_corrupt(self, error: ResponseError) -> None:
-        """Delete the event stream if `error` shows that it is corrupt, and otherwise re-raise `error`.
+        """Delete the Redis event stream if `error` shows that the stream is corrupt. Otherwise raise `error`.
 
-        The relay refills a deleted stream from the outbox.
+        After a deletion, the events are published again from the outbox table.
         """
         if not (is_permanent_error(error) and _CORRUPT_STREAM_ERROR.search(str(error))):
             raise error
@@ -395,9 +396,10 @@ def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
 
 
 def _encode_append_prefix(event: BusEvent) -> bytes:
-    """Encode the first part of a Redis XADD command: the fields that similar events share, such as the type.
+    """Encode the start of a Redis XADD command, so that it can be reused for similar events.
 
-    The caller must complete the command with the fields in `_OWN_FIELDS`, such as the event's id.
+    The result has the fields that such events share, such as their type. The caller must append the fields
+    that differ per event (`_OWN_FIELDS`), such as the id.
     """
     shared = [pair for pair in to_fields(event).items() if pair[0] not in _OWN_FIELDS]
     arguments = ("XADD", names.EVENT_STREAM, "*", *chain.from_iterable(shared))
@@ -419,7 +421,7 @@ async def _borrow_connection(redis: Redis) -> AsyncIterator[AbstractConnection]:
 
 
 async def _watch_stream(connection: AbstractConnection) -> tuple[str, int | None]:
-    """Watch the event stream for changes, and return the id and sequence number of its last entry."""
+    """Send WATCH for the Redis event stream, and return the id and sequence number of its last entry."""
     commands = [("WATCH", names.EVENT_STREAM), ("XREVRANGE", names.EVENT_STREAM, "+", "-", "COUNT", "1")]
     for entry_id, values in await _execute(connection, [_pack(*command) for command in commands]):
         return entry_id.decode(), parse_sequence(dict(zip(values[::2], values[1::2], strict=True)))

@@ -83,7 +83,7 @@ async def run_demo(options: DemoOptions) -> bool:
     """Run the demo, stop its processes and return whether it succeeded.
 
     Raises:
-        CommandError: The demo was interrupted, or its directory contains files that no demo created.
+        CommandError: The demo was interrupted, or its state directory contains unrelated files.
     """
     configure("console", "warning")
     succeeded = await until_interrupted(_run(options))
@@ -130,7 +130,8 @@ def _is_used(folder: Path) -> bool:
         return False
     if not (folder / "state.json").exists():
         raise CommandError(
-            f"{folder} contains files that no demo created. Choose an empty --state-dir.", ExitCode.USAGE
+            f"{folder} is not empty and is not from an earlier demo. Choose an empty --state-dir.",
+            ExitCode.USAGE,
         )
     return True
 

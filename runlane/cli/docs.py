@@ -35,7 +35,7 @@ def openapi_document() -> str:
 
 
 def write_docs(root: Path, *, is_check: bool) -> list[Path]:
-    """Regenerate the outdated generated files, such as the OpenAPI document, and return their paths.
+    """Update the generated files, such as the OpenAPI document. Return the paths of those that were outdated.
 
     With `is_check`, the paths are returned but nothing is written.
     """

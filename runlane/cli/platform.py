@@ -136,8 +136,8 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 class _Seeded:
     """The result of creating a local installation's default workspace and API keys.
 
-    `profile` has the API's URL and key. `last_join` is the time of the latest scan worker registration before
-    this start-up. A worker that registers after that time must be the newly started one.
+    `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered before
+    this start-up. It is used to tell the newly started worker from earlier ones.
     """
 
     profile: ClientProfile
@@ -206,7 +206,7 @@ class _Seeder:
     pepper: bytes
 
     async def key(self, known: str, name: str, scopes: list[str]) -> str:
-        """Return the API key `known` if it is valid for this workspace; otherwise create a new key."""
+        """Return a valid API key for this workspace: `known` if that key still works, or else a new one."""
         async with self.pool.acquire() as conn, conn.transaction():
             try:
                 principal = await api_keys.authenticate(conn, known, self.pepper)

@@ -40,7 +40,7 @@ from runlane.tools.addresses import is_network_allowed
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
-    """Scan, print the results and write the reports. SIGINT and SIGTERM cancel the run.
+    """Run a scan, print its results and write its report files. SIGINT and SIGTERM cancel the scan.
 
     Raises:
         CommandError: The scan could not be started or was interrupted.
@@ -203,7 +203,7 @@ def _running_profile(state_dir: Path) -> ClientProfile | None:
 
 
 async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -> None:
-    """Add networks to those that a workspace may scan.
+    """Allow a workspace to scan additional networks.
 
     This writes to the database directly, because the API has no route for this change.
     """
@@ -220,10 +220,9 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return strings that may be IP addresses that a run was not allowed to scan.
+    """Return the words of a run's error messages about addresses that it was not allowed to scan.
 
-    The report mentions these addresses only inside error messages, so this returns every word of those
-    messages. The caller must discard the words that are not addresses.
+    The report has no separate list of those addresses, so the caller must pick them out of these words.
     """
     return [
         word.rstrip(".")
@@ -236,9 +235,9 @@ def _refused_addresses(report: Json) -> list[str]:
 
 
 def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
-    """Return the addresses in `values` that must be added to the allow-list `allow`, as CIDRs.
+    """Return, as CIDRs, the addresses in `values` that cannot be scanned until they are added to `allow`.
 
-    Values that are not IP addresses or networks are ignored. So are addresses that Runlane never scans.
+    Values that are not IP addresses or networks are ignored, as are addresses that can never be allowed.
     """
     missing = []
     for value in dict.fromkeys(values):

@@ -35,10 +35,7 @@ class ScanRequest:
 
     @property
     def destinations(self) -> list[str]:
-        """The targets, plus the DNS resolver's address if one was given.
-
-        The workspace must be allowed to reach all of them.
-        """
+        """The hosts that the workspace must be allowed to reach: the targets and any custom DNS resolver."""
         resolver = self.config.get("*", {}).get("resolver")
         return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
 

@@ -33,7 +33,7 @@ async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: boo
     """Start the local installation and run it until SIGINT or SIGTERM. A signal also aborts the start-up.
 
     Raises:
-        CommandError: Another supervisor is using the state directory.
+        CommandError: Another process is already running an installation in `state_dir`.
     """
     configure("console", "warning")
     try:

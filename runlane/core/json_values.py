@@ -71,7 +71,7 @@ class _Budget:
     left: int
 
     def take(self, size: int) -> bool:
-        """Use up `size` bytes of the budget. If fewer are left, change nothing and return False."""
+        """Reserve `size` bytes of the size limit for a JSON value. Return False if too few bytes remain."""
         if size > self.left:
             return False
         self.left -= size

@@ -221,7 +221,7 @@ def queue_label(queue: str) -> str:
 
 
 def polling_check(queue: str) -> str:
-    """Return the name of the health check for "a worker is polling this Temporal task queue"."""
+    """Return the name of the health check that verifies that a worker polls this Temporal task queue."""
     return f"polling.{queue_label(queue)}"
 
 
@@ -291,10 +291,10 @@ def is_screenshot_key(key: str) -> bool:
 
 
 def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
-    """Derive an event's id from its type, subject and `ordinal`.
+    """Derive a deterministic event id, so that consumers can discard an event that is emitted twice.
 
-    A retried transaction therefore emits the same id again, and consumers can discard the duplicate.
-    `ordinal` tells real repeats apart; for example, it can be a job's attempt number.
+    The same arguments always give the same id. If an event can legitimately recur for one subject, pass a
+    different `ordinal` each time, such as the job's attempt number.
     """
     # Equal to `uuid.uuid5`, in two thirds of the time.
     digest = sha1(_EVENT_NAMESPACE + f"{event_type}/{subject}/{ordinal}".encode(), usedforsecurity=False)

@@ -67,7 +67,7 @@ def read_mark(pid: int, variable: str) -> str | None:
 
 
 def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
-    """Find the current user's processes that have an environment variable set. Yield `(PID, value)`."""
+    """Yield `(PID, value)` for each of this user's processes whose environment contains `variable`."""
     for directory in Path("/proc").glob("[0-9]*"):
         mark = read_mark(int(directory.name), variable)
         if mark is not None:

@@ -65,7 +65,7 @@ class RateAllocator:
         self._min_share = min_share
 
     def covers(self, keys: Sequence[Hashable]) -> bool:
-        """Return whether a rate limit exists for any of the keys, such as a target's or a network's id."""
+        """Return whether any of `keys` has a rate limit. Typical keys are target ids and network ids."""
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
@@ -79,10 +79,10 @@ class RateAllocator:
         )
 
     def allocate(self, keys: Sequence[Hashable]) -> int | None:
-        """Reserve a rate for a job under each of the rate limits that `keys` selects.
+        """Reserve part of each applicable rate limit for a job, and return the rate that the job may use.
 
-        Returns the rate in packets or requests per second, 0 if the job must wait, or None if no limit
-        applies.
+        `keys` identifies the limits, for example by target id. The result is in packets or requests per
+        second. It is 0 if the job must wait, and None if no limit applies.
         """
         share = self.share(keys)
         for key in keys:

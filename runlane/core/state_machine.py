@@ -36,5 +36,8 @@ class StateMachine(Generic[StatusT, VerbT]):
         return tuple(status for status, v in self.transitions if v is verb)
 
     def target_status(self, verb: VerbT) -> StatusT:
-        """Return the status that the action `verb` leads to, which is the same from every starting status."""
+        """Return the status that results from the action `verb`.
+
+        Use this only for an action that always leads to the same status.
+        """
         return next(target for (_, v), target in self.transitions.items() if v is verb)

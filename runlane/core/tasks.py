@@ -48,9 +48,10 @@ async def run_supervised(
     is_transient: Callable[[Exception], bool] = lambda _: False,
     fatal: tuple[type[Exception], ...] = (),
 ) -> None:
-    """Restart `run` with backoff whenever it ends, until `stop` is set or the caller is cancelled.
+    """Keep a background task running: whenever `run` returns or fails, call it again after a back-off.
 
-    Transient errors are logged without a traceback. Errors of the `fatal` types are raised.
+    This ends when `stop` is set, the caller is cancelled or `run` raises one of the `fatal` types. Other
+    errors are logged, without a traceback if `is_transient` returns True.
     """
     stop, backoff = stop or asyncio.Event(), backoff or new_backoff()
     clock = asyncio.get_running_loop().time

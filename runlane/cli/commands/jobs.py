@@ -176,7 +176,8 @@ def rerun(
 ) -> None:
     """Run a finished job again.
 
-    If the job's step (its stage of the scan) has also finished, the job is repeated in a new run.
+    The job is repeated in its original run if its step (its stage of the scan) is still in progress.
+    Otherwise a new run is created for it.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"

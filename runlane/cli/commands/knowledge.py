@@ -343,10 +343,9 @@ def upgrade(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Process a document more fully than when it was added.
+    """Make a stored document searchable, or also extract facts from it.
 
-    With `--mode retrieval`, the document becomes searchable. With `--mode graph`, facts are also extracted
-    from it.
+    Use `--mode retrieval` for search only, and `--mode graph` for both.
     """
     _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
 
@@ -406,7 +405,7 @@ def unpin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Remove a manual override, so that the fact follows the source documents again."""
+    """Undo `runlane knowledge pin`, so that the fact's value comes from the documents again."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": None}], reason, f"Unpinned {predicate} of {subject}.", as_json)
 

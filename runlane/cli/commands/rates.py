@@ -37,7 +37,7 @@ def put(
 ) -> None:
     """Limit how many packets or requests scans may send per second.
 
-    A limit that is set with --platform applies to each target separately.
+    With --platform, every target in every workspace gets its own limit of this size.
     """
     if platform and (target or network):
         raise CommandError("--platform cannot be combined with --target or --network.", ExitCode.USAGE)
@@ -66,8 +66,8 @@ def delete(
         ]
         if len(found) != 1:
             raise CommandError(
-                f"Found {len(found)} rate limits whose ID ends in {rate!r}. Specify the full ID of one rate "
-                "limit.",
+                f"Expected one rate limit whose ID ends in {rate!r}, but found {len(found)}. "
+                "Specify the full ID.",
                 ExitCode.NOT_FOUND,
                 hint="runlane rate list",
             )

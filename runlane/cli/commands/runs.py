@@ -147,8 +147,8 @@ def diff(
 ) -> None:
     """Show the assets, services and findings that a run found to be new, changed or gone.
 
-    By default, each of them is compared with the previous scan that checked it. If two runs are given, this
-    shows what changed from the older run to the newer one.
+    With one run, each result is compared with its state in the last scan that covered it. With two runs, the
+    newer run is compared with the older one.
     """
     with open_client() as client:
         query = None if other is None else {"base": client.resolve(PATH, other)}

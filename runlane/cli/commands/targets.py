@@ -122,7 +122,7 @@ def move(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Move a target and its pending jobs into or out of an internal network."""
+    """Assign a target to an internal network, or remove it from one. Its pending jobs move with it."""
     if (network is None) != no_network:
         raise CommandError("Specify either --network or --no-network.", ExitCode.USAGE)
     with open_client() as client:

@@ -290,7 +290,10 @@ def _print_changed(result: Json, message: str, as_json: bool) -> None:
 
 
 def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, object]) -> list[object]:
-    """Load items from `@file`, or build one item from a kind, payload and options.
+    """Return the work items to enqueue, as given on the command line.
+
+    If `kind_or_file` starts with `@`, the items are read from that JSON file. Otherwise one item of that kind
+    is built from `payload` and `options`.
 
     Raises:
         CommandError: The input is unreadable or invalid JSON, or a file was combined with options.
