@@ -48,7 +48,7 @@ def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool 
 
 
 def to_invalid(error: ValidationError, subject: str, code: str) -> Invalid:
-    """Convert a pydantic error to `Invalid`. `subject` names what was validated, for example "manifest"."""
+    """Convert a pydantic error to `Invalid`. `subject` names the validated input, for example "manifest"."""
     detail = f"The {subject} is not valid. Correct the listed fields."
     if error.error_count() > MAX_ERRORS:
         detail += f" Only the first {MAX_ERRORS} of {error.error_count()} errors are listed."

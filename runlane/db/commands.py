@@ -133,9 +133,10 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Queue a request to start the Temporal workflow for one occurrence of a scheduled scan.
+    """Queue a request to start a Temporal workflow that launches a postponed scheduled scan.
 
-    This is used when the scan has to wait for an earlier run to end. Returns the request's id.
+    The workflow waits for the schedule's previous scan to end, and then starts the new one. Returns the
+    request's id.
     """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
@@ -190,10 +191,10 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Mark a run's queued start request as done, so that the request is not sent to Temporal.
+    """Record that a run's Temporal workflow has started, so that its queued start request is not sent.
 
-    To save time, the API starts the run's workflow directly instead of waiting for the queue. The API then
-    calls this function. Idempotent.
+    The API calls this after it has started the workflow itself, which is faster than waiting for the queue.
+    Idempotent.
     """
     statement = update(commands).where(
         commands.c.kind == query.inline(CommandKind.START_RUN),
@@ -266,13 +267,11 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Queue signals that tell Temporal workflows to reload their state from the database.
 
-    Call this in the transaction that changes the state. Each workflow's database row is locked, so the reload
-    waits for the commit. To avoid deadlocks, the rows of parent workflows are locked before those of child
-    workflows. Each group is locked in id order.
-
-    Returns the number of signals queued. No signal is queued for a workflow that has not yet handled the
-    previous one.
+    Call this in the transaction that changes the state. It locks each workflow's database row, so that the
+    reload waits for the commit. A workflow that already has such a signal pending does not get a second one.
+    Returns the number of signals queued.
     """
+    # To avoid deadlocks, parent workflows' rows are locked before child workflows' rows, each in id order.
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
@@ -280,13 +279,10 @@ async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Queue signals that tell Temporal workflows to reload their state, without waiting for row locks.
 
     Use this instead of `nudge` if the transaction has locked job rows, because waiting could then deadlock.
-
-    Returns the number of signals queued. Normally, no signal is queued for a workflow that has not yet
-    handled the previous one. But if another transaction has locked the workflow's database row, a signal is
-    always queued.
+    Returns the number of signals queued.
     """
-    # A workflow with a locked row might handle its pending signal before this transaction commits, so it
-    # needs another signal.
+    # A workflow with a pending signal is skipped, unless another transaction has locked its row. Such a
+    # workflow might handle the pending signal before this transaction commits, so it needs another signal.
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
@@ -311,7 +307,7 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
     """Queue signals that tell the Temporal workflows of these runs to reload their state from the database.
 
-    Child workflows are signalled too. No signal is queued for a workflow that has not yet handled the
-    previous one. Returns the number of signals queued.
+    Child workflows are signalled too. A workflow that already has such a signal pending is skipped. Returns
+    the number of signals queued.
     """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

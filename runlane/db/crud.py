@@ -55,11 +55,11 @@ class Quota:
     maximum: int
 
     async def lock(self, conn: Connection, workspace_id: UUID | None) -> None:
-        """Take an advisory lock so that one transaction at a time checks this quota in the workspace."""
+        """Take the advisory lock that serializes checks of this quota within a workspace."""
         await locks.lock(conn, f"quota/{self.table.name}/{workspace_id}")
 
     async def reserve(self, conn: Connection, workspace_id: UUID | None, *conditions: Condition) -> None:
-        """Check that the workspace has room in its quota for one more row of this table.
+        """Check that one more row in this table would not exceed the workspace's quota.
 
         Only rows that meet `conditions` count toward the quota. Concurrent checks wait until this transaction
         ends, so concurrent inserts cannot exceed the quota.

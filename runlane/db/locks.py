@@ -23,10 +23,10 @@ def lane_consumer(lane: str) -> str:
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Return the name of the advisory lock that limits a run's job dispatch to one workflow execution.
+    """Return the name of the advisory lock that guards handing out a scan run's jobs to workers.
 
-    A transaction that hands out jobs holds the lock in shared mode. A new workflow execution takes the lock
-    exclusively when it takes over the run, and so waits for those transactions to end.
+    Transactions that hand out jobs hold the lock in shared mode. When a new Temporal workflow execution takes
+    over the run, it takes the lock exclusively to wait for those transactions to end.
     """
     # Locking the run's row instead would block inserts of scan results, which have a foreign key to that row.
     return f"dispatch/{run_id}"

@@ -72,10 +72,11 @@ def was_disk_full() -> bool:
 class Watchdog:
     """Detects and replaces the unusable connections of one pool.
 
-    `connect` opens an extra connection, on which the watchdog asks the server whether a statement is still
-    running. That connection must have the same database role and application name as the pool's.
-    `expire_pool` replaces all of the pool's connections. It is called when one connection breaks, because the
-    others are probably broken too.
+    Args:
+        connect: Opens a separate connection, which is used to check whether a slow statement is still
+            running. It must use the same database role and application name as the pool.
+        expire_pool: Replaces all of the pool's connections. It is called when one connection breaks, because
+            the others are probably broken too.
     """
 
     def __init__(
@@ -111,11 +112,12 @@ class Watchdog:
         conn.terminate()
 
     async def _is_dropped(self, conn: "WatchedConnection", *, end_session: bool = False) -> bool:
-        """Ask the server, over a new connection, whether it is still running the statement sent on `conn`.
+        """Return whether `conn` was silently dropped while it was waiting for the result of a statement.
 
-        Returns True if the statement is not running, which means that `conn` was dropped. Returns False if
-        the statement is running, or if the answer is unknown. With `end_session`, the server session of a
-        dropped connection is terminated to release its locks.
+        This asks the server over a new connection. If the server is no longer running the statement, `conn`
+        counts as dropped. If the server cannot be asked, the result is False.
+
+        With `end_session`, the server session of a dropped connection is terminated to release its locks.
         """
         with suppress(*DRIVER_ERRORS):
             async with self._lock:

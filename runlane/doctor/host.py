@@ -42,7 +42,7 @@ async def check_toolsets(_settings: Settings) -> list[CheckResult]:
 
 
 def check_machine(settings: Settings) -> list[CheckResult]:
-    """Check for low disk space, conflicting environment variables and a too short `RUNLANE_KEY_PEPPER`."""
+    """Check free disk space, the length of `RUNLANE_KEY_PEPPER`, and whether any settings conflict."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
     detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."

@@ -94,7 +94,7 @@ def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
     try:
         return inspect(server, next(filter(os.path.isfile, inside), path), Source.PATH)
     except StackError as error:
-        raise StackError(f"{variable}: {error.detail} Correct or unset the variable.") from error
+        raise StackError(f"{variable}: {error.detail} Correct or unset this environment variable.") from error
 
 
 def from_conda(server: str, env: Mapping[str, str]) -> Binary:

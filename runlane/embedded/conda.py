@@ -53,10 +53,10 @@ def is_installed(env: Mapping[str, str]) -> bool:
 
 
 def check_ownership(env: Mapping[str, str]) -> None:
-    """Check that no other user could have placed executables in the cache of installed servers.
+    """Check that other users cannot tamper with the folder in which server executables are cached.
 
     Raises:
-        StackError: The cache belongs to neither this user nor root, or everyone may write to it.
+        StackError: The folder belongs to neither this user nor root, or everyone may write to it.
     """
     for folder in (prefix(env).parent, prefix(env)):
         try:

@@ -1,13 +1,12 @@
 """A fork server, which imports Runlane once and then forks the processes of a local installation.
 
-Forked processes start faster, because they skip the imports, and they share memory. They must be able to
-outlive the supervisor (the process that starts and monitors them), so `multiprocessing`'s fork server cannot
-be used.
+Forked processes share memory and start faster, because they skip the imports. The fork server of
+`multiprocessing` is not used, because the processes must be able to outlive the process that requested them.
 
-To request a process, the supervisor sends two file descriptors to the fork server's stdin: a socket and a log
-file. The forked child reads its arguments and environment from that socket, and replies with its PID. When
-the child exits, the fork server writes the exit code to the socket. Only the child reads its environment, so
-its credentials cannot leak to other children.
+A request consists of two file descriptors, sent to the fork server's stdin: a socket and a log file. The
+forked child reads its arguments and environment from that socket, and replies with its PID. When the child
+exits, the fork server writes the exit code to the socket. The fork server never sees a child's environment,
+so one child's credentials cannot leak to another.
 """
 
 import asyncio

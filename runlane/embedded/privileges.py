@@ -17,7 +17,7 @@ CHECK_TIMEOUT_S: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class RunAs:
-    """The user, or user namespace, in which to run a program."""
+    """How to run a program without root privileges: as a given user, or inside a Linux user namespace."""
 
     user: int | None = None
     """User and group ID to switch to."""

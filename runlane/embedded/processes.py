@@ -100,7 +100,7 @@ class RunningProcess:
         return await self.wait()
 
     def detach(self) -> None:
-        """Let the process keep running after the current process exits."""
+        """Give up this handle without stopping the process, which may then outlive the caller."""
         if self._child is not None and self._child.returncode is None:
             self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
 

@@ -87,8 +87,8 @@ async def _select_new(
         except StackError as error:
             if requested is Source.CONDA_FORGE:
                 raise StackError(
-                    f"{SOURCE_VARIABLE} is {requested}, but the servers from that source cannot be used. "
-                    f"{error.detail}"
+                    f"{SOURCE_VARIABLE} is {requested}, but the conda-forge builds of PostgreSQL and the "
+                    f"other servers could not be set up. {error.detail}"
                 ) from error
             problem = error.detail
         else:

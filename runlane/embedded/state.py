@@ -208,10 +208,10 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
 
 
 def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
-    """Find the running process that has exactly this command line. Return its record, or None.
+    """Return the record of the running process that has exactly this command line, or None.
 
-    This identifies a local installation's server, because the command line includes the installation's
-    folder.
+    Servers of different local installations cannot be confused, because their command lines contain different
+    folders.
     """
     for process in psutil.process_iter(["cmdline"]):
         if process.info["cmdline"] == list(argv):

@@ -129,7 +129,7 @@ class Stack:
         return server.admin_url if isinstance(server, PostgresServer) else None
 
     def environment(self) -> dict[str, str]:
-        """Return this installation's RUNLANE_* connection variables, including any passed to `open`."""
+        """Return the RUNLANE_* environment variables that a process needs to use this local installation."""
         defaults = {
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),
@@ -273,9 +273,9 @@ class Stack:
                 return
 
     def _reassign_busy_ports(self, service: EmbeddedServer) -> bool:
-        """Give up any of a server's ports that another process is using, and return whether there were any.
+        """Forget a server's saved port numbers if they are in use, so that its next start picks free ones.
 
-        The server gets new ports the next time it starts.
+        Returns whether any of its ports was in use.
         """
         taken = [name for name in service.port_names if not is_port_free(self._state.port(name))]
         for name in taken:

@@ -67,8 +67,8 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     for path, leaf in _walk(root, ()):
         if leaf.name != path or not EVENT_NAME_PATTERN.fullmatch(path):
             raise UnknownEvent(
-                f"The event type at catalog path '{path}' is named '{leaf.name}'. "
-                "Its name must equal its path and be a valid event name."
+                f"Event type '{leaf.name}' is declared as EVENT_CATALOG.{path}. Its name must equal that "
+                "attribute path and have two or three lowercase parts."
             )
         leaves[path] = leaf
     persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}

@@ -26,7 +26,7 @@ _ANNOTATIONS = ("title", "description", "default")
 def get_shapes(leaves: Iterable[Leaf[Payload]]) -> PayloadShapes:
     """Describe the payload fields of each event type, so that two releases can be compared.
 
-    The result maps an event type and a field name to the field's JSON Schema and whether it is required.
+    `result[event_type][field_name]` holds the field's JSON Schema and says whether the field is required.
     """
     return {leaf.name: _fields(leaf.payload) for leaf in leaves}
 

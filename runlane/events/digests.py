@@ -22,12 +22,15 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many new events of a group of similar events to send as separate messages.
+    """Return how many new events to send as separate messages. The rest go into one summary (a digest).
 
-    `events` is the number of new events, and `recent` is the number of similar events that came just before.
-    Only the first `DIGEST_THRESHOLD` of all these are sent separately. The rest go into one summary message
-    (a digest). None is sent separately if a digest has already been started (`is_digest_open`), or if a bulk
-    action such as cancelling a run caused the events (`is_bulk`).
+    In a burst of similar events, only the first `DIGEST_THRESHOLD` are sent separately.
+
+    Args:
+        events: The number of new events.
+        recent: The number of earlier events in the same burst.
+        is_bulk: Whether a bulk action, such as cancelling a run, caused the events. If so, the result is 0.
+        is_digest_open: Whether the burst already has a digest. If so, the result is 0.
     """
     if is_digest_open or is_bulk:
         return 0

@@ -40,7 +40,8 @@ class Envelope:
 class Actor:
     """The user, API key or other party that caused an event.
 
-    `type` is its kind, such as `api_key`, and `traceparent` is the W3C trace context of its request.
+    `type` is the kind of actor, such as `api_key`. `traceparent` is the W3C trace context of the actor's
+    request.
     """
 
     id: str
@@ -59,15 +60,17 @@ def envelope(
     hops: int = 0,
     actor: Actor | None = None,
 ) -> Envelope:
-    """Build an event of the type `leaf`, with credentials removed from its payload.
+    """Build an event, with credentials removed from its payload.
 
     The event's id is derived from its type, `subject` and `ordinal`, so building it again gives the same id.
 
     Args:
-        ordinal: Distinguishes repeated events on one subject, such as the attempts of a job.
+        leaf: The event type, such as `EVENT_CATALOG.job.created`.
+        subject: Identifies the resource that the event is about.
+        ordinal: Distinguishes repeated events about one subject, such as the attempts of a job.
         cause: The bulk action that caused this event, such as cancelling a run. Users are notified of such
             events only in a summary.
-        hops: The length of the chain of event-triggered runs that led to this event.
+        hops: How many scan runs triggered one another in a chain before this event occurred.
 
     Raises:
         UnknownEvent: The event type is not in the catalog.
@@ -101,11 +104,10 @@ def envelope(
 
 
 def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **ids: UUID | None) -> Envelope:
-    """Copy the event `template` for a different subject, which is faster than building a new event.
+    """Copy an event, changing its subject (the resource that it is about). Faster than building a new event.
 
-    Keyword arguments, such as `job_id=...`, replace fields of the payload. The copy gets its own id, derived
-    from the event type, `subject` and `ordinal`. Its payload is not validated or redacted again. The copy is
-    shallow: it shares its attributes and nested data with the template.
+    Keyword arguments, such as `job_id=...`, replace fields of the payload. The payload is not validated or
+    redacted again, and its nested data is shared with `template`. The copy gets a new id, as in `envelope`.
 
     Raises:
         Defect: The subject is invalid, or a keyword argument names a field that the payload lacks.
@@ -115,7 +117,10 @@ def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **id
     for name, value in ids.items():
         data[name] = None if value is None else str(value)
     if len(data) != len(template.data):
-        raise Defect(f"Event '{template.type}' has no fields {sorted(data.keys() - template.data.keys())}.")
+        raise Defect(
+            f"Cannot set {sorted(data.keys() - template.data.keys())}: the payload of event "
+            f"'{template.type}' has no such fields."
+        )
     event_id = names.event_id(template.type, subject, ordinal)
     return Envelope(event_id, template.type, template.workspace_id, subject, data, template.attributes)
 

@@ -86,7 +86,7 @@ def validate(event: BusEvent, fields: Mapping[str, str]) -> None:
 
 
 def parse_sequence(fields: Mapping[bytes, bytes]) -> int | None:
-    """Return an entry's sequence number, or None if it is missing or malformed."""
+    """Return the sequence number of an event in the Redis stream, or None if it is missing or malformed."""
     digits = fields.get(b"sequence", b"")
     return int(digits) if digits.isdigit() and len(digits) <= SEQUENCE_DIGITS else None
 

@@ -183,10 +183,9 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Sign the task tokens in a command that Temporal sends to a scan worker, such as a cancellation.
+    """Sign the task tokens in a command, such as a cancellation, that Temporal sends to a scan worker.
 
-    The gateway signs every task token before a worker receives it. The tokens in a command must be signed
-    too, or the worker could not match them to its tasks.
+    The worker knows its tasks only by their signed tokens, so it would not recognize an unsigned token.
     """
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)
@@ -236,8 +235,8 @@ def _worker_heartbeat(raw: bytes, caller: GatewayCaller) -> bytes:
     request = _parse(RecordWorkerHeartbeatRequest, raw)
     if len(request.worker_heartbeat) > _MAX_WORKERS_PER_HEARTBEAT:
         raise permission_denied(
-            f"A worker heartbeat request may report on at most {_MAX_WORKERS_PER_HEARTBEAT} Temporal "
-            f"workers, not {len(request.worker_heartbeat)}."
+            f"The request contains {len(request.worker_heartbeat)} worker heartbeats, but at most "
+            f"{_MAX_WORKERS_PER_HEARTBEAT} are allowed."
         )
     return RecordWorkerHeartbeatRequest(
         namespace=caller.require_namespace(request.namespace),

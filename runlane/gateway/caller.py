@@ -38,9 +38,10 @@ class GatewayCaller:
         return self.namespace
 
     def require_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Return the task queue to forward to Temporal, after checking that this worker may poll it.
+        """Check that this worker may poll the requested task queue, and return the queue to send to Temporal.
 
-        Raises PERMISSION_DENIED unless it is a normal queue that is assigned to this worker.
+        Raises PERMISSION_DENIED if the queue is not assigned to this worker, or is of a special kind such as
+        sticky.
         """
         if requested.kind not in _PLAIN_KINDS or requested.name not in self.queues:
             raise permission_denied(

@@ -1,8 +1,10 @@
-"""Signing of Temporal task tokens, so that only the scan worker process that received a task can use it.
+"""Signing of Temporal task tokens, so that only the scan worker process that received a task can use them.
 
 Temporal's task tokens are unsigned, so anyone who knows a task's IDs could forge one. The gateway therefore
-adds an HMAC to each token. The HMAC is the same on every gateway replica and after a restart. This matters
-because a worker finds the task to cancel by comparing signed tokens.
+adds an HMAC to each token.
+
+Signing is deterministic, even across gateway replicas and restarts. The token in a cancellation request
+therefore equals the token that the worker received with the task.
 """
 
 import hashlib

@@ -127,12 +127,12 @@ class WorkerCache:
     async def authenticate(self, token: str, incarnation: UUID | None) -> WorkerState:
         """Return the state of the worker that owns `token`. The call counts toward the worker's rate limit.
 
-        `incarnation` identifies one start of the worker process. If it differs from the cached value, the
-        worker's row is reloaded, because the worker may have just restarted.
+        `incarnation` is an id that changes each time the worker restarts. If it differs from the cached id,
+        the worker's database row is reloaded.
 
         Raises:
-            GatewayError: UNAUTHENTICATED (invalid token), RESOURCE_EXHAUSTED (too many calls) or UNAVAILABLE
-                (the database is down).
+            GatewayError: UNAUTHENTICATED (invalid token), RESOURCE_EXHAUSTED (too many calls) or
+                UNAVAILABLE (the database is down).
         """
         worker_id = parse_worker_id(token)
         entry = await self._get_entry(worker_id) if worker_id is not None else None
@@ -216,14 +216,14 @@ class WorkerCache:
         return entry
 
     async def _reload_after_mismatch(self, worker_id: UUID, entry: _CacheEntry) -> None:
-        """Reload a scan worker's row because the worker sent a token that is not in the cache.
+        """Reload a scan worker's row after the worker sent an unknown token, which may be newly issued.
 
-        The token may have just been issued. An earlier query could miss it, so only a query that starts after
-        this call began is used. Concurrent calls share one query. The queries are rate-limited, so that
-        invalid tokens cannot flood the database.
+        Concurrent calls share one query. The queries are rate-limited, so that invalid tokens cannot flood
+        the database.
         """
         called_at_s = _now_s()
         async with entry.reload_lock:
+            # A query that started before this call could have missed the new token.
             if entry.tried_at_s >= called_at_s:
                 return
             await asyncio.sleep(entry.tried_at_s + _MISMATCH_RELOAD_S - _now_s())
@@ -288,8 +288,8 @@ class WorkerCache:
 def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayError | None:
     """Return an UNAUTHENTICATED error if a scan worker process may no longer connect, or else None.
 
-    `incarnation` is the id of one start of the process. The process is refused if the worker was deleted or
-    revoked, or if another process has since registered as the same worker.
+    `incarnation` is an id that changes each time the worker restarts. The process is refused if the worker
+    was deleted or revoked, or if another process has since registered as the same worker.
     """
     if state is None:
         return unauthenticated("The worker was deleted.")

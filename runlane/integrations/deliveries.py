@@ -1,14 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The queue of messages (deliveries) for integrations such as webhooks and Slack.
 
-A delivery carries either one event or a summary of many events (a digest). An event consumer adds the
-deliveries. While it does so, it holds a lock on the integration's row. The lock prevents the integration from
-being disabled. It also prevents a digest from being sent while events are being added to it.
+A delivery carries either one event or a summary of many events (a digest). The integration's row is locked
+while deliveries are added. During that time, the integration cannot be disabled and its digests are not sent.
 
-Each integration has one Temporal workflow that sends its deliveries. The column `integrations.wakeup_at`
-holds the time at which that workflow starts next. A new delivery requests an earlier start if it is due
-before that time. While the workflow runs, `wakeup_at` is in the past, so no start is requested. Instead, the
-workflow locks the row and schedules its own next start before it ends, so no delivery is missed.
+Each integration has one Temporal workflow that sends its deliveries. The workflow's next start time is stored
+in `integrations.wakeup_at`. Adding a delivery that is due sooner makes that time earlier. A running workflow
+schedules its own next start before it ends. It holds the row lock while doing so, and therefore cannot miss a
+new delivery.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -169,9 +168,8 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
 
     This also schedules the Temporal workflows that send the messages.
 
-    When many similar events arrive, they are combined into one summary message (a digest). A digest takes its
-    id from its first event and its content from its most severe event. An event is left out of the digest if
-    it was already queued for that integration.
+    When many similar events arrive, they are combined into one summary message (a digest). The digest has the
+    id of the first of these events, and shows the most severe one.
     """
     workspace_ids = list({event.workspace_id for event in events})
     subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
@@ -320,8 +318,8 @@ async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEven
     Events with the same workspace, type and run are counted in fixed time windows. Once a window has too many
     events, further ones go into its digest. Events from bulk actions always go into the digest.
 
-    The result has one entry for each event that goes into a digest. The key is the event's id, and the value
-    is the start time of its window.
+    Returns:
+        `{event id: start of its time window}` for the events that go into a digest.
     """
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:

@@ -1,7 +1,8 @@
-"""Lets the Temporal activity that sends an integration's messages wait briefly for more of them.
+"""Waiting for an integration's next message, so that a running Temporal activity can send that one too.
 
-Waiting is worthwhile because starting a new workflow and activity costs several times as much as sending a
-message. A single periodic query looks for new messages on behalf of all waiting activities in the process.
+A short wait is worthwhile, because starting a new workflow and activity costs several times as much as
+sending a message. One periodic query looks for new messages on behalf of all waiting activities in the
+process.
 """
 
 import asyncio

@@ -222,11 +222,11 @@ async def replay_delivery(
 async def replay_deliveries(
     conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
 ) -> ReplayResult:
-    """Resend an integration's past deliveries that date from `since` or later, oldest first.
+    """Queue an integration's past deliveries to be sent again, oldest first, starting at the time `since`.
 
-    If `state` is given, only deliveries in that state are resent. One call queues at most `MAX_REPLAY_SIZE`
-    deliveries. Call again right away to queue the next batch: events that are still waiting to be sent are
-    skipped.
+    If `state` is given, only deliveries in that state are queued. Events that are already waiting to be sent
+    are skipped. One call queues at most `MAX_REPLAY_SIZE` deliveries; call again immediately for the next
+    batch.
     """
     await _lock_active(conn, ref)
     # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.

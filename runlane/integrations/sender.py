@@ -1,10 +1,10 @@
-"""Reserving messages (deliveries) for sending to an integration, and recording the outcomes.
+"""Bookkeeping before and after a message (a delivery) is sent to an integration such as Slack.
 
-Reserving a delivery increments its attempt number. The reservation expires, so if the sending process
-crashes, another one sends the delivery again. Crashes are counted separately and do not use up retries.
+Before sending, a process reserves the delivery. The reservation expires, so if the process crashes, another
+one sends the delivery again. Crashes do not use up the delivery's retries.
 
-Both steps lock the integration's row. This keeps the failure count in that row consistent with the outcomes
-of the deliveries.
+After sending, the process records the outcome. Reserving and recording both lock the integration's row, so
+that the failure count in that row stays accurate.
 """
 
 from collections.abc import Mapping, Sequence
@@ -111,7 +111,7 @@ class DeliveryAttempt:
 
     @property
     def refusals(self) -> int:
-        """How often this delivery was refused with a status such as HTTP 400, including this attempt."""
+        """The number of attempts, including this one, that the receiver refused with a status such as 400."""
         return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property

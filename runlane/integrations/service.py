@@ -40,7 +40,10 @@ _IS_LIVE: Final = integrations.c.deleted_at.is_(None)
 
 @dataclass(frozen=True, slots=True)
 class NewIntegration:
-    """An integration to create. `events` has types or patterns such as `asset.*`; empty selects all."""
+    """The settings of an integration to create.
+
+    `events` lists the event types to send, or patterns such as `asset.*`. An empty list selects all types.
+    """
 
     workspace_id: UUID
     kind: IntegrationKind
@@ -135,10 +138,12 @@ async def update_integration(
 ) -> IntegrationRow:
     """Update an integration. The changes apply to future deliveries.
 
+    If the configuration changes, the secrets must be supplied again. Otherwise, a user could steal the stored
+    secrets by pointing the integration at their own server.
+
     Raises:
         Stale: The integration has changed since `changes.version`.
-        Invalid: `integration.secrets` if the configuration changes but the secrets are not supplied again.
-            This stops a caller from having the stored secrets sent to a server that the caller controls.
+        Invalid: `integration.secrets` if the secrets are required but missing.
         Invalid, Conflict, Unavailable: As for `create_integration`.
     """
     row = await get_integration(conn, ref, lock=True)

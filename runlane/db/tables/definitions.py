@@ -1,4 +1,4 @@
-"""Tables for scan tools, containerized tools (connectors) and saved definitions of scan workflows."""
+"""Tables for scan tools, including containerized ones (connectors), and for saved scan workflows."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB

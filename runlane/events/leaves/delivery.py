@@ -1,8 +1,8 @@
 """Event types for notifications, integrations and dead letters (events that a consumer gave up on).
 
-An event that reports a failed delivery is not sent to integrations, because sending it could fail too and
-cause an endless loop. The exception is `integration.sync.failed`. That event is emitted only when a finding
-could not be delivered. A failure to deliver the event itself therefore does not emit another one.
+Events about failed deliveries are not sent to integrations, because sending them could fail too and cause an
+endless loop. The exception is `integration.sync.failed`. It cannot cause a loop, because it reports only
+failures to deliver a vulnerability finding.
 """
 
 from typing import Final

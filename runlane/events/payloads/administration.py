@@ -22,10 +22,10 @@ class ActionPayload(Payload):
 
 
 class RequestPayload(Payload):
-    """The record of an API request in an event.
+    """An event payload that records an API request.
 
     `changes` comes from the request's body and `metadata` from the response. If `truncated` is true, the
-    record was too large, and its largest values were replaced by their sizes (`{"bytes": n}`).
+    payload was too large, and its largest values were replaced by their sizes (`{"bytes": n}`).
     """
 
     resource_id: UUID
@@ -36,7 +36,7 @@ class RequestPayload(Payload):
 
 
 class ConfigUpdated(ActionPayload):
-    """The rule, secret or config profile identified by `resource_id` was set or deleted."""
+    """Part of a workspace's configuration, such as a secret, was set or deleted. `resource_id` is its id."""
 
 
 class WorkspaceUpdated(Payload):
@@ -66,7 +66,7 @@ class PermissionGroupPayload(Payload):
 
 
 class TargetUpdated(ActionPayload):
-    """The tags or the network of scan targets changed.
+    """One or more scan targets had their tags changed or were assigned to a different network.
 
     If several targets were changed at once, `resource_id` is the id of their workspace.
     """
@@ -104,7 +104,7 @@ class WorkerCommandExecuted(ActionPayload):
 
 
 class ReportPayload(ActionPayload):
-    """The report of a run, target or workspace was downloaded. `value` holds its format."""
+    """A report on a run, target or workspace was downloaded. `value` holds the report's file format."""
 
 
 class AuditExported(Payload):

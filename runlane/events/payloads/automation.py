@@ -13,7 +13,7 @@ class ProjectPayload(Payload):
 
 
 class ProjectAssets(ProjectPayload):
-    """Assets joined or left a project. `sample` lists up to 100 of them."""
+    """Assets were added to or removed from a project. `sample` holds the ids of up to 100 of them."""
 
     assets: Count
     sample: tuple[UUID, ...]
@@ -67,10 +67,10 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """Events matched a trigger (a rule that starts a scan automatically), but the scan was not started.
+    """A trigger (a rule that starts a scan automatically) matched events, but its scan was not started.
 
     `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
-    is the type of a matching event, and `run_id` is a run that emitted such an event.
+    is the type of one matching event, and `run_id` is the run that emitted that event.
     """
 
     definition_id: UUID

@@ -11,7 +11,7 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class TargetScanPayload(Payload):
-    """The start or end of a run's scan of one target."""
+    """A run started or finished scanning one target."""
 
     target_id: UUID
     run_id: UUID

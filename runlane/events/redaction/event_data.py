@@ -1,8 +1,7 @@
 """Removal of credentials from event payloads, and the metric that counts these removals.
 
-The names of removed fields are listed in the payload's `metadata.redactedFields`. An audit entry can
-therefore show that a password changed without showing the password. The list is part of the payload because
-the audit log and integrations discard an event's CloudEvents extension attributes.
+The names of removed fields are listed in the payload's `metadata.redactedFields`. An audit log entry can
+therefore show that a password changed without showing the password.
 """
 
 import re
@@ -16,6 +15,7 @@ from prometheus_client import Counter
 from runlane.events.redaction.scrub import Scrubbed, scrub_with_paths
 
 METADATA: Final = "metadata"
+# Stored in the payload, because the audit log and integrations discard CloudEvents extension attributes.
 REDACTED_FIELDS: Final = "redactedFields"
 MAX_LISTED_FIELDS: Final = 50
 MAX_PATH_LENGTH: Final = 128
@@ -37,7 +37,7 @@ _SERIES: Final = {
 
 
 def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> None:
-    """Add to the redaction metric the number of fields that were `dropped` and values that were `masked`."""
+    """Update the redaction metric with the numbers of `dropped` fields and `masked` values."""
     if dropped:
         _SERIES[stage, "dropped"].inc(dropped)
     if masked:

@@ -159,11 +159,14 @@ def _starts_line(before: str) -> bool:
 
 
 def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | None:
-    """Find the secret that follows a name such as `password` in `text`. Return its span, or None.
+    """Return the span of a secret that is paired with a name such as `password` in `text`, or None.
 
-    The name ends at offset `end`, and `before` is the text before the name. The recognized forms are
-    `("password", "…")`, `<password>…</password>`, `set_password("…")` and `{"name": "password", "value":
-    "…"}`.
+    `end` is the offset at which the name ends, and `before` is the text before the name. These forms match:
+
+    - `("password", "…")`
+    - `<password>…</password>`
+    - `set_password("…")`
+    - `{"name": "password", "value": "…"}`
     """
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):

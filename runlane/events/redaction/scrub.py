@@ -1,8 +1,7 @@
 """Removal of credentials from all events, error messages and log lines.
 
-A field with a name such as `password` is dropped. A credential inside a value is replaced by `***`. By
-default, names are matched by whole words and hashes are kept. Strict mode adds the broader rules of the
-`literal` module.
+A field with a name such as `password` is dropped. A credential inside a value is replaced by `***`. Strict
+mode also hides some harmless data, such as hashes and a field named `tokenizer`; see the `literal` module.
 
 Source: event bridge specification, "Redaction happens at the producer".
 """
@@ -103,7 +102,7 @@ class _Rule:
 class _Key:
     """The redaction rules for one field name, such as whether fields with that name are dropped.
 
-    `name` is the field name itself, masked if it contains a credential.
+    `name` is the field name to output. If the original name itself contains a secret, that part is masked.
     """
 
     name: str
@@ -197,12 +196,12 @@ def _repeat_until_stable(mask: Callable[[str], str], text: str) -> str:
 
 
 def is_credential_name(key: str) -> bool:
-    """Return whether a field name, such as `password`, makes redaction drop the field whatever its value."""
+    """Return whether a field with this name, such as `password`, is dropped regardless of its value."""
     return _lookup_key(key).is_dropped
 
 
 class _Scrubber:
-    """Walks through a nested value and removes credentials, recording what it dropped and masked."""
+    """Walks through a nested value and removes credentials. Tracks the dropped fields and masked strings."""
 
     __slots__ = ("_parents", "dropped", "masked")
 
@@ -215,8 +214,8 @@ class _Scrubber:
     def visit(self, value: object, hash_depth: int, field: str | None = None) -> Scrubbed:
         """Return a copy of `value` without credentials. `field` is the value's key, if it is in a mapping.
 
-        While `hash_depth` is positive, hexadecimal strings are treated as hashes and are not masked. A field
-        with a name such as `sha256` makes `hash_depth` positive, and each nested mapping reduces it by one.
+        `hash_depth` is positive if the value is in or just below a field with a name such as `sha256`.
+        Hexadecimal strings are then assumed to be hashes and are not masked.
         """
         if not isinstance(value, _BUILT_IN_CONTAINERS):
             if isinstance(value, str):
@@ -315,7 +314,7 @@ class _Scrubber:
             result[key.name] = self.visit(value, _HASH_DEPTH if key.is_hash else hash_depth, key.name)
 
     def _mask_named_value(self, pair: dict[str, Scrubbed]) -> None:
-        """Mask the value in `{"name": "DB_PASSWORD", "value": …}`."""
+        """Mask the `value` entry of a dict such as `{"name": "DB_PASSWORD", "value": "…"}`, in place."""
         name = next((pair[field] for field in _NAME_FIELDS if field in pair), None)
         for field in _VALUE_FIELDS:
             if isinstance(name, str) and _names_secret(name, pair.get(field)):
@@ -388,5 +387,6 @@ def _is_token(bare: str, is_hash: bool) -> bool:
 
 
 def _truncate(text: str) -> str:
-    """Shorten an overlong text and append `TRUNCATION_MARKER`. A `***` that was cut in two is removed."""
+    """Shorten an overlong text and append `TRUNCATION_MARKER`."""
+    # The cut may split a `***` mask, so trailing asterisks and quotes are removed.
     return text[: MAX_SCAN_LENGTH - len(TRUNCATION_MARKER)].rstrip("*\"'\\") + TRUNCATION_MARKER

@@ -111,7 +111,7 @@ def looks_random(word: str, is_hash: bool) -> bool:
 
 
 def count_random_chars(parts: Iterable[str]) -> int:
-    """Count the characters in the random-looking `parts` of an identifier, skipping words and numbers."""
+    """Return the total length of an identifier's random-looking `parts`. Words and numbers do not count."""
     return sum(len(part) for part in parts if not (_WORDLIKE.fullmatch(part) or _is_readable(part)))
 
 
@@ -172,7 +172,7 @@ def _mask_word(match: re.Match[str], is_token: TokenPredicate) -> str:
 def _is_base64_path(path: str) -> bool:
     """Return whether a string that starts with a slash is base64 data rather than a file path.
 
-    It counts as base64 if most of its segments look random, ignoring hexadecimal ones.
+    It counts as base64 if most of its segments look random. Hexadecimal segments are ignored.
     """
     if len(path) < TOKEN_LENGTH or not path.startswith("/"):
         return False

@@ -1,4 +1,4 @@
-"""Helpers that find the value after a name such as `password` in text, and judge whether it is a secret.
+"""Helpers that find the value after a name such as `password` in text, and decide whether it is a secret.
 
 Such names also occur in harmless text, as in "password authentication failed" or `?key=title`. In those
 ambiguous cases, the value is masked only if it looks like a secret.

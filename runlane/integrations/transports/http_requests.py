@@ -114,12 +114,12 @@ async def send_request(
 ) -> OutboundResponse:
     """Send one HTTP request, without redirects or retries, and read the response up to a size limit.
 
-    A caller that needs only the status code should pass its enclosing `asyncio.Timeout` as `status_timeout`.
-    The timeout is switched off when the status arrives, so that a slow body cannot turn a success into a
-    failure.
+    A failure to read the body is an error only if the status is 2xx and `status_timeout` is None. Otherwise,
+    the partial body is returned.
 
-    A slow or broken body normally raises an error. If `status_timeout` is given or the status is not 2xx, the
-    response is instead returned with the part of the body that was read.
+    Args:
+        status_timeout: The caller's enclosing timeout, if the caller needs only the status code. It is
+            disabled once the status arrives, so that a slow body cannot make the request time out.
 
     Raises:
         EndpointUnreachable: There was no response. The message includes neither path nor headers.

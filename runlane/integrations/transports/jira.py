@@ -128,8 +128,8 @@ class JiraTracker:
                 return
         state = "closed" if is_done else "open"
         raise DeliveryRejected(
-            f"Cannot move issue {ticket.key} to any {state} status, because its Jira workflow has no "
-            "such transition. Add the transition in Jira."
+            f"Cannot mark Jira issue {ticket.key} as {state}, because no workflow transition leads from its "
+            f"current status to one that counts as {state}. Add such a transition in Jira."
         )
 
     def _ticket(self, key: str, *, is_open: bool, is_new: bool) -> Ticket:
