@@ -156,7 +156,7 @@ class ClaimedBatch:
 
 @dataclass(slots=True)  # Created for every job, and a frozen dataclass takes three times as long to create.
 class AttemptResult:
-    """The result of one attempt to run a scan job: whether it succeeded, and what the scanner found."""
+    """The result of one attempt to run a scan job: whether it succeeded, and the scanner's output."""
 
     job_id: str
     attempt: int

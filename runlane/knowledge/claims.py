@@ -193,8 +193,8 @@ async def _write_claims(
 ) -> list[UUID]:
     """Store the statements extracted from a document, such as "CVE-2024-1234 has high severity".
 
-    A repeated statement is stored once, citing its first occurrence. Each statement gives a value for one
-    fact, such as the severity of CVE-2024-1234. Returns the ID of that fact for each stored statement.
+    If a statement is repeated, only its first occurrence is stored. Returns the IDs of the facts that the
+    statements are about, such as the severity of CVE-2024-1234.
     """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:

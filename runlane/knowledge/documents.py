@@ -102,8 +102,8 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
     """Record that a file or URL was submitted to the knowledge base again.
 
-    `values` has new column values for the source's row. The source's status stops showing the errors of
-    earlier submissions.
+    Errors from its earlier submissions are no longer shown in its status. `values` has any other columns to
+    update in its row.
     """
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 

@@ -41,7 +41,7 @@ _Key = tuple[UUID, str, str]  # Service, subject and product.
 
 
 class ExposureSource(TypedDict):
-    """The versions that one publisher lists as vulnerable, and whether the service runs one of them."""
+    """One publisher's range of vulnerable versions, and whether a scanned service's version is in it."""
 
     publisher: str
     uri: str
@@ -157,7 +157,10 @@ def _conditions(workspace_id: UUID, filters: ExposureFilter) -> list[Condition]:
 async def list_exposures(
     conn: Connection, workspace_id: UUID, filters: ExposureFilter, page: PageRequest
 ) -> Page[ExposureRow]:
-    """List the services that run a vulnerable version: by default exploited ones first, then by severity."""
+    """List the services that run a vulnerable version.
+
+    By default, vulnerabilities that attackers are known to exploit come first, then the most severe.
+    """
     return await fetch_page(conn, _ROWS.where(*_conditions(workspace_id, filters)), ORDERS, page, ExposureRow)
 
 
@@ -316,8 +319,9 @@ async def match(
 ) -> int:
     """Compare the software versions of services with advisories, and record which services are vulnerable.
 
-    `subjects` limits this to some advisory IDs, and `target_ids` to some scan targets. An advisory whose
-    facts are waiting to be recomputed is skipped, because the recomputation calls this function again.
+    If given, `subjects` selects the advisories by ID, and `target_ids` selects the scan targets. An advisory
+    is skipped while a change to it is still being processed; it is compared when that processing ends.
+
     Returns the number of `exposure.opened`, `exposure.changed` and `exposure.closed` events emitted.
     """
     of_subjects = [] if subjects is None else [query.any_of(slots.c.subject, subjects)]

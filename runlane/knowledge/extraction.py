@@ -66,7 +66,7 @@ _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", 
 
 @dataclass(frozen=True, slots=True)
 class OpenQuestion:
-    """A multiple-choice question that asks the language model what a passage of a document means.
+    """A multiple-choice question that asks the language model to interpret a passage of a document.
 
     `candidates` maps each answer to the statement that is extracted if the model gives that answer.
     """
@@ -78,8 +78,8 @@ class OpenQuestion:
 def find_subjects(text: str, pack: Pack) -> set[str]:
     """Return the advisory IDs, such as CVE IDs, that occur in a text.
 
-    `pack` has a regular expression for each kind of ID. They are tried in order, and the matches of the first
-    one that finds anything are returned.
+    Only IDs of one kind are returned. The ID patterns in `pack.subjects` are tried in order, and the first
+    pattern that matches is used.
     """
     for pattern in pack.subjects:
         if found := {match[0].upper() for match in compile_pattern(pattern).finditer(text)}:
@@ -90,8 +90,8 @@ def find_subjects(text: str, pack: Pack) -> set[str]:
 def find_products(text: str, pack: Pack) -> set[str]:
     """Return the canonical names of the known products that a text mentions.
 
-    If the text mentions a lookalike of a known product, the set also contains an empty string. For example,
-    NGINX Plus is a lookalike of nginx: it has a similar name but is a different product.
+    An empty string in the result stands for a different product whose name resembles a known one. For
+    example, "NGINX Plus" gives `{""}` rather than `{"nginx"}`.
     """
     for pattern in pack.lookalikes:
         text = compile_pattern(pattern).sub("\0", text)
@@ -100,10 +100,11 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the name in the first non-empty set of `scopes`, or "" if that set has several names.
+    """Choose the product or advisory that a value refers to, from the names that are mentioned near it.
 
-    For example, to find the product that a version number belongs to, pass the products named in its sentence
-    and then those named in its paragraph. Returns `default` if all sets are empty.
+    `scopes` has sets of names, nearest first: for example those in the value's sentence, then those in its
+    paragraph. The first non-empty set decides. If it has one name, that name is returned. If it has several,
+    the result is "". If all sets are empty, the result is `default`.
     """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
@@ -143,8 +144,8 @@ class _ProseReader:
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
         """Turn a regular expression match into a statement such as "CVE-2024-1234 is fixed in nginx 1.4".
 
-        The match supplies the value (`1.4`), and `predicate` says what it means (fixed in). The advisory ID
-        and the product come from the surrounding text. Either is left empty if that text is ambiguous.
+        In this example, `match` supplies `1.4` and `predicate` supplies "is fixed in". The advisory ID and
+        the product are taken from the surrounding text, and each is left empty if it is ambiguous.
         """
         # In a list of advisories (`is_list`), an ID in another paragraph belongs to another entry.
         node, pack = self.node, self.pack
@@ -210,10 +211,10 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Check the words before a matched version number. Return a warning if they cast doubt on it.
+        """Return a warning if the words before a version number suggest that it was misread, or else None.
 
-        For example, in `libfoo 1.4` the version may belong to an unknown product, and in `1.2 - 1.4` a match
-        of `1.4` alone would miss the start of the range. Returns None if there is no such problem.
+        For example, in `libfoo 1.4` the version may belong to an unknown product. In `1.2 - 1.4`, reading
+        only `1.4` would miss the start of the range.
         """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
@@ -233,10 +234,10 @@ class _ProseReader:
         )
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return any text after a matched version number that shows that the match is incomplete.
+        """Detect a version range of which only the start was matched, and return the text that was missed.
 
         For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`. Returns "" if
-        there is no such text.
+        nothing was missed.
         """
         # `explained` has the offsets of versions that were extracted separately and need no warning.
         end = match.end("value")
@@ -338,7 +339,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
         start, end = map(int, found.locator.split("-"))
         is_cited = found.value in node.text[start:end]
     if not is_cited:
-        raise ValueError("the extracted value was not found at its reported position in the document")
+        raise ValueError("the extracted value does not appear at the place in the document that it cites")
     product = pack.find_product(found.product) or normalize_product(found.product)
     return replace(
         found,
@@ -375,11 +376,11 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
 
 
 def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
-    """Return the range `affected` without the versions that are already fixed.
+    """Remove the fixed versions from the version range `affected`.
 
-    For example, take "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+". Version 1.26.2 and all later 1.26.x
-    versions are removed. A range without an upper bound, such as "since 1.5", is also cut off at the highest
-    version in `fixes`.
+    A fix covers the rest of its release branch. For example, the fix 1.26.2 removes 1.26.2 and all later
+    1.26.x versions. If the range has no upper bound, as in "since 1.5", it is also made to end just before
+    the highest version in `fixes`.
     """
     cleared = [
         f">={fix} <={fix.rpartition('.')[0]}.*" for fix in fixes if re.fullmatch(r"\d+(\.\d+){2,}", fix)

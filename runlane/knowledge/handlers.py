@@ -1,8 +1,9 @@
 """The work queue handlers that download and parse security advisories for the knowledge base.
 
-Advisories are untrusted input, so the handlers run in separate processes that have no credentials. A handler
-ends by asking the queue worker for one database write. The worker commits that write, completes the work item
-and queues the next stage, all in one transaction.
+Advisories are untrusted input, so the handlers run in child processes that have no credentials. A handler
+cannot write to the database itself, so its last step is to ask the queue worker (its parent process) to save
+the result. In one transaction, the worker saves the result, completes the work item and queues the next
+stage.
 
 Parsers are imported on first use, because every handler process loads this module.
 

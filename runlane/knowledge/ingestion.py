@@ -27,8 +27,8 @@ from runlane.work import kinds, payloads
 async def receive(session: Session, received: ops.Received) -> None:
     """Store a document that was uploaded or downloaded to the knowledge base, and queue its processing.
 
-    Content that has been processed before is not processed again. Only its last-seen time is updated, so that
-    the facts extracted from it are not flagged as outdated.
+    If the same content was processed before, it is only marked as recently seen. This keeps the facts that
+    were extracted from it from being flagged as outdated.
     """
     stub = received.stub
     if received.content is None:
@@ -99,7 +99,7 @@ def _deeper(mode: IngestMode, other: IngestMode | None) -> IngestMode:
 
 
 def require_processable(doc: Document) -> None:
-    """Raise `Conflict` unless the document's metadata has been stored and it has not been withdrawn."""
+    """Raise `Conflict` if the document's metadata has not been stored, or its advisory was withdrawn."""
     if doc.lineage is None or doc.is_withdrawn:
         detail = (
             f"The document of source {doc.source_id} cannot be processed further, because it was skipped, "
@@ -111,7 +111,8 @@ def require_processable(doc: Document) -> None:
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
     """Queue further processing of a stored document: indexing it for search, or extracting its facts.
 
-    `payload.mode` selects the level of processing. If the document already has a higher level, it keeps it.
+    `payload.mode` says which of the two is wanted. A document that is already set to have its facts extracted
+    is never downgraded to indexing only.
     """
     doc = await documents.get_source_document(session, payload.source_id, payload.doc_id)
     require_processable(doc)
@@ -202,8 +203,8 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
         raise not_found(
             "node",
             node_id,
-            f"This document section (node) was not selected for fact extraction in plan {artifact.id}. "
-            "Check the work item's `plan_id` and `doc_node_id`.",
+            f"Extraction plan {artifact.id} lists the document sections to process, and this section is not "
+            "among them. Check the work item's `plan_id` and `doc_node_id`.",
         )
     node = await session.get(nodes, Node, "node", node_id)
     bundle = await session.find_artifact(ArtifactType.BUNDLE, f"{artifact.id}/{node_id}")
@@ -234,10 +235,10 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 
 
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
-    """Commit the validated data (a bundle) that one work item extracted from a document.
+    """Save the validated data (a bundle) that was extracted from one part of a document.
 
-    A bundle has either the document's metadata, such as its title, or the statements in one section, such as
-    a CVE's severity. The statements take effect once every section's bundle has been committed.
+    A bundle holds either metadata, such as the title, or statements, such as a CVE's severity. Statements
+    take effect only after the bundles of all parts of the document have been saved.
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:

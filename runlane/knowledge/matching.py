@@ -74,8 +74,8 @@ def contains(range_text: str, version: str, scheme: Scheme) -> bool:
 def nearest_fix(version: str, fixes: Sequence[str], ranges: Sequence[str], scheme: Scheme) -> str | None:
     """Return the version to upgrade to: the lowest of `fixes` that is above `version`, or None.
 
-    Advisories can disagree, so a version in `fixes` may also lie in one of the vulnerable `ranges`. Such a
-    version is returned only if all of the possible upgrades are vulnerable.
+    One advisory may list a version as fixed while another lists it as vulnerable. Fixes that are outside all
+    of the vulnerable `ranges` are therefore preferred.
     """
     options = []
     for fix in fixes:

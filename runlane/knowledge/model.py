@@ -51,10 +51,10 @@ class DocumentFormat(StrEnum):
 
 
 class IngestMode(StrEnum):
-    """How far a document is processed.
+    """How much processing a knowledge base document gets.
 
-    `metadata` reads its title and dates, `retrieval` also makes it searchable, and `graph` also extracts
-    facts from it.
+    `skip` ignores the document, and `metadata` reads only its title and dates. `retrieval` also makes the
+    document searchable. `graph` does all of that and extracts facts, such as affected versions.
     """
 
     SKIP = "skip"
@@ -232,7 +232,7 @@ def one_line(text: str, limit: int = 200) -> str:
 
 
 def limit_warnings(warnings: Iterable[str]) -> list[str]:
-    """Remove duplicate warnings, and replace any beyond the limit with a note of how many were omitted."""
+    """Remove duplicate warnings. If too many remain, shorten the list and note how many were omitted."""
     unique = [one_line(warning, 400) for warning in dict.fromkeys(warnings)]
     if len(unique) <= MAX_WARNINGS:
         return unique

@@ -91,8 +91,8 @@ def _check_pattern(pattern: str, info: ValidationInfo) -> str:
 def _check_value_group(pattern: str, info: ValidationInfo) -> str:
     if info.context != _BUILT_IN and "value" not in compile_pattern(pattern).groupindex:
         raise ValueError(
-            "The regular expression needs a group named value that captures the text to extract: "
-            "(?P<value>…)."
+            "The regular expression must capture the text to extract in a group named 'value'. Add "
+            "(?P<value>…) around that part of the expression."
         )
     return pattern
 
@@ -141,10 +141,11 @@ class Predicate(StrictModel):
 
 
 class QuestionTemplate(StrictModel):
-    """A template for asking the language model what a piece of text means.
+    """A template for a multiple-choice question that asks the language model to interpret some text.
 
     The question is asked about each match of `pattern`, such as a version number. `answers` maps each
-    possible answer to the kind of fact to record, such as "affected versions", or to None to record nothing.
+    possible answer to the kind of fact to record, such as "affected versions". An answer that maps to None
+    records nothing.
     """
 
     pattern: _ValuePattern
@@ -209,13 +210,13 @@ class Pack(StrictModel):
         return self.products[product].scheme if product in self.products else "server"
 
     def normalize_value(self, name: str, product: str, value: str) -> str:
-        """Validate the value of a fact and return its standard form, such as `high` for the severity `HIGH`.
+        """Validate the value of a fact and return it in standard form. For example, `HIGH` becomes `high`.
 
-        `name` is the kind of fact. `product` must be set if that kind applies to one software product, as
-        affected versions do, and must be empty otherwise.
+        `name` is the kind of fact, such as `severity`. Some kinds, such as the affected versions, describe
+        one software product and require `product`. For all other kinds, `product` must be empty.
 
         Raises:
-            ValueError: `name` is unknown, or `value` or `product` is not valid for it.
+            ValueError: `name` is unknown, or `value` or `product` is not valid for that kind of fact.
         """
         if (predicate := self.predicates.get(name)) is None:
             raise ValueError(
@@ -269,7 +270,8 @@ def load_pack(text: str | None = None) -> Pack:
         document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
         if fields := dict(find_unstorable(document)):
             raise Invalid(
-                "The knowledge pack contains values that cannot be stored. Correct the listed fields.",
+                "The knowledge pack (a file of extraction rules) contains values that the database cannot "
+                "store. Correct the listed fields.",
                 code="knowledge.pack",
                 fields=fields,
             )

@@ -172,7 +172,8 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
         raise not_found(
             "pin",
             " ".join(key).strip(),
-            "This fact has no manually set (pinned) value. Check the subject, predicate and product.",
+            "This fact has no manually set (pinned) value to remove. Check the advisory ID (`subject`), the "
+            "kind of fact (`predicate`) and the product.",
         )
     try:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)

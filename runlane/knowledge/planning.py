@@ -16,9 +16,9 @@ from runlane.knowledge.pack import load_pack
 def triage(document: LoadedDocument) -> Triage:
     """Detect a document's format, and decide whether to skip it, make it searchable or also extract facts.
 
-    The mode that the user requested takes precedence over the default for the format. Fact extraction is left
-    out if it would depend entirely on the language model and today's remaining tokens would not cover it. The
-    document is then still made searchable.
+    The user's choice is followed if there is one. Otherwise the default for the format applies. As an
+    exception, a document is only made searchable if its facts cannot be extracted without the language model
+    and too few of today's tokens are left.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
@@ -62,11 +62,12 @@ def triage(document: LoadedDocument) -> Triage:
 def plan(revision: LoadedRevision) -> Plan:
     """Select the sections of a document from which facts can be extracted.
 
-    The language model is used only if the token budget covers all sections that need it.
+    Some sections can be understood only with the language model. If today's remaining tokens do not cover all
+    of those sections, the model is not used for any of them.
 
     Raises:
-        MalformedDocument: Too many sections were selected. Also raised for a new version of a document that
-            mentions no advisory, because it is probably an error page.
+        MalformedDocument: Too many sections were selected, or the document replaces an earlier version but
+            names no advisory. Such a replacement is probably an error page.
     """
     environment, pack = revision.environment, load_pack(revision.environment.pack)
     topic = extraction.find_topic(list(revision.nodes.values()), pack)
@@ -87,8 +88,8 @@ def plan(revision: LoadedRevision) -> Plan:
     if revision.replaces_claims and not (has_record or readable or mentioned):
         raise MalformedDocument(
             "The new version of the document was rejected because it names no advisory ID (such as a CVE "
-            "ID). It may be truncated or an error page. The earlier version stays in use; to remove it, "
-            "delete this source from the knowledge base."
+            "ID). The content may be truncated or an error page. The earlier version stays in use until you "
+            "delete this file or URL from the knowledge base."
         )
     if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")

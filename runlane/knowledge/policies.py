@@ -33,11 +33,12 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Return the value of a fact, such as a CVE's severity, or None if a conflict must be resolved first.
+    """Decide the value of a fact, such as a CVE's severity. Return None if documents disagree on it.
 
-    `claims` has the values that documents give for the fact. Different values are not a conflict if an
-    analyst has set the value by hand (`pin`), or if this kind of fact can have several values (the policy
-    `union`).
+    `claims` has the values that the documents give. Disagreement is ignored in two cases:
+
+    - An analyst has set the value by hand (`pin`). That value is used.
+    - The fact can have several values (the policy `union`). All of them are used.
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")
@@ -49,10 +50,10 @@ def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str |
 
 
 def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
-    """Sort the values that documents give for a fact, from most to least credible.
+    """Sort the values that documents give for a fact, so that the preferred value comes first.
 
-    `predicate.policy` defines what is credible, for example the newest value. Ties are broken in a way that
-    does not depend on the order in which the documents arrived.
+    `predicate.policy` says which value is preferred, for example the newest. The result does not depend on
+    the order of `claims`.
     """
 
     def key(claim: Claim) -> tuple[object, ...]:
@@ -70,8 +71,10 @@ def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
 def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
     """Settle a disagreement between documents about a fact, using the rule in `predicate.policy`.
 
-    `rank` chooses the most trusted publisher's value, `newest` the latest value and `highest` the highest.
-    `parallel` and `review` keep all values and mark the fact as disputed.
+    - `rank`: Use the value from the most trusted publisher.
+    - `newest`: Use the most recently stated value.
+    - `highest`: Use the highest value, such as the worst severity.
+    - `parallel`, `review`: Keep all values and mark the fact as disputed.
     """
     if predicate.policy in ("parallel", "review"):
         advice = "All values are kept." if predicate.policy == "parallel" else "Pin the correct value."
@@ -86,11 +89,12 @@ def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
 
 
 def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim]) -> list[Question]:
-    """Build the questions that ask a language model which of a fact's conflicting values is right.
+    """Build the questions that ask a language model which value is right when documents disagree on a fact.
 
-    Returns the same question twice, with the values in opposite orders, because models favor certain
-    positions. Returns an empty list if the fact is configured to keep all values or the highest one, because
-    a wrong answer could then hide a vulnerable service.
+    Returns two questions that list the same values in opposite orders, because the order can bias a model.
+
+    Returns no questions if the fact is configured to keep all values or the highest value. Those settings err
+    on the side of caution, and a wrong answer from the model could hide a vulnerable service.
     """
     if predicate.policy not in ("rank", "newest", "review"):
         return []

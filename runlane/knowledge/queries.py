@@ -327,7 +327,7 @@ async def list_subjects(
 
 
 async def find_subjects(conn: Connection, workspace_id: UUID, ids: Collection[str]) -> list[SubjectRow]:
-    """Return what the knowledge base knows about these advisory IDs, such as CVE IDs. Omit unknown IDs."""
+    """Return the stored information on these advisory IDs, such as CVE IDs. Unknown IDs are omitted."""
     statement = _SUBJECTS.where(
         subjects.c.workspace_id == workspace_id, query.any_of(subjects.c.subject, ids)
     )
@@ -381,7 +381,7 @@ WHERE s.workspace_id = $1 AND s.subject = ANY($2::text[])
 
 
 async def load_subjects(conn: Connection, workspace_id: UUID, ids: Collection[str]) -> list[SubjectDetail]:
-    """Load what is known about these advisories. The IDs must be their main IDs, not aliases."""
+    """Load the stored information on these advisories. Pass their main IDs, not aliases."""
     selected = (slots.c.workspace_id == workspace_id, query.any_of(slots.c.subject, ids))
     order = (slots.c.predicate, slots.c.product)
     facts, cited = defaultdict(list), defaultdict(list)

@@ -238,10 +238,11 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add statements for the version ranges and fixes that have been collected for each product.
+        """Add statements that give each product's vulnerable versions and fixed versions.
 
-        A fix is left out if its version lies in a vulnerable range. `at` is the JSON value that the
-        statements about vulnerable ranges cite as their evidence.
+        The values come from `self.ranges` and `self.fixes`. A version that is listed as both fixed and
+        vulnerable is treated as vulnerable. `at` is the place in the JSON document that lists the vulnerable
+        versions.
         """
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
@@ -254,7 +255,8 @@ class _Statements:
     def add_severity(self, labels: list[Json], vectors: list[Json]) -> None:
         """Record an advisory's CVSS vectors and its severity.
 
-        The severity is the first recognized label, such as `high`, or else is computed from a vector.
+        The severity is the first valid value in `labels`, such as `high`. If there is none, the severity is
+        computed from a CVSS vector.
         """
         for vector in vectors:
             self.add(CVSS, vector, re.sub(r"/[A-Z]+:X\b", "", vector.text))  # X means "not defined".
@@ -352,9 +354,10 @@ def _upper_bound(entry: Json) -> Json:
 
 
 def _join_split_ranges(entries: Json) -> list[Json]:
-    """Join two half-open version ranges, such as `1.2 to unspecified` and `unspecified to 1.4`, into one.
+    """Join version ranges that were split in two.
 
-    Such pairs occur in CVE records that were converted from the CVE JSON 4 format.
+    For example, `1.2 to unspecified` followed by `unspecified to 1.4` becomes `1.2 to 1.4`. Such pairs occur
+    in CVE records that were converted from the CVE JSON 4 format.
     """
     joined: list[Json] = []
     for entry in entries:
@@ -385,8 +388,8 @@ def _read_cve_versions(
     """Parse one `versions` entry of a CVE record.
 
     Returns:
-        The range of versions that the entry describes, the part of that range that is affected, and the JSON
-        values that name fixed versions.
+        `(all versions in the entry, the vulnerable versions among them, the versions that contain a fix)`.
+        The first two are ranges, and the last is a list of JSON values.
     """
     text, end = _without_product_name(entry["version"].text, product, pack), _upper_bound(entry)
     scheme = pack.scheme(product)

@@ -109,13 +109,14 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Raise the processing level of a file or URL to `mode`, for its current and future content.
+    """Make a file or URL in the knowledge base searchable, or also extract facts from it.
 
-    The level `retrieval` makes the content searchable. The level `graph` also extracts facts from it.
+    The mode `retrieval` makes the content searchable, and `graph` also extracts facts. The mode applies to
+    future versions of the content too.
 
     Raises:
-        NotFound: The source does not exist.
-        Conflict: Its latest document was not ingested.
+        NotFound: The file or URL does not exist in the knowledge base.
+        Conflict: Its latest version was skipped, was withdrawn or has not been read yet.
     """
     doc = await documents.get_source_document(session, source_id)
     ingestion.require_processable(doc)

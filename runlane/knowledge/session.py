@@ -84,7 +84,7 @@ class Artifact:
     node_id: UUID | None
 
     def read(self, kind: type[T]) -> T:
-        """Parse this stored intermediate result of document processing into its original type, `kind`."""
+        """Parse the stored JSON `body` into an object of type `kind`."""
         hashable: type = kind
         body: T = _adapter(hashable).validate_python(self.body)
         return body
@@ -121,10 +121,11 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """A SQL condition that selects the statements from documents (claims) that are currently in effect.
+        """A SQL condition that selects the claims (statements extracted from documents) that are in effect.
 
-        It excludes claims that a newer document replaced or an analyst retracted. Claims from the language
-        model are excluded until an analyst accepts them, unless the workspace has set `trust_model`.
+        A claim stops being in effect when a newer document replaces it or an analyst retracts it. A claim
+        from the language model takes effect only when an analyst accepts it, or if the workspace setting
+        `trust_model` is on.
         """
         status = knowledge_claims.c.status
         is_counted = (
@@ -159,8 +160,8 @@ class Session:
     ) -> list[UUID]:
         """Enqueue one work item per payload, and return the items' IDs.
 
-        `source_id` is the file or URL that the items will process. It defaults to the file or URL of the work
-        item that is being handled.
+        The items are labeled with `source_id`, the ID of the file or URL that they will process. If it is
+        omitted, they inherit the label of the work item that is currently running.
         """
         if not payloads:
             return []

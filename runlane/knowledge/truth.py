@@ -1,10 +1,10 @@
-"""Recomputation of facts, such as a CVE's severity, when what the documents say about them changes.
+"""Recomputation of facts, such as a CVE's severity, when the documents that state them change.
 
-Each fact is stored in a row called a slot, and each document's value for it is called a claim. A transaction
+Each fact is stored in a row called a slot. A document's value for a fact is called a claim. A transaction
 that changes a slot's claims also marks the slot as pending and queues its recomputation.
 
-Conflicting claims are resolved in a later work item. Its decision is discarded if the claims have changed in
-the meantime, which is detected by comparing a hash.
+If the claims conflict, a separate work item chooses a value. That choice is discarded if the claims have
+changed in the meantime.
 
 Source: work queue specification, "Truth Maintenance".
 """
@@ -147,10 +147,10 @@ async def load_conflict(session: Session, payload: payloads.ClaimSet) -> ops.Con
 
 
 async def save_resolution(session: Session, verdict: ops.Verdict) -> None:
-    """Choose a value for a fact that documents disagree on, and queue a work item that applies it.
+    """Choose a value for a fact that documents disagree on, and queue a work item that stores the value.
 
-    `verdict` has the language model's choice, if any. That choice is used only if the workspace has set
-    `trust_model`. Otherwise a configured rule, such as "the newest document wins", decides.
+    The language model's choice in `verdict` is used if there is one and the workspace setting `trust_model`
+    is on. Otherwise a configured rule decides, such as "the newest document wins".
     """
     inputs = await _load_one(session, verdict.claims.slot_id)
     is_current = inputs.hash == verdict.input_hash and inputs.is_conflict_of(verdict.claims.claim_ids)
@@ -236,10 +236,10 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update the data that is derived from facts whose values have changed.
+    """Update the data that depends on facts, such as a CVE's severity, after their values have changed.
 
-    This updates the facts' staleness scores, the summaries of their advisories and the list of vulnerable
-    services. It also queues an update of the wiki articles.
+    That data is each fact's staleness (how outdated it is), each advisory's summary, and the list of
+    vulnerable services. An update of the wiki articles is also queued.
     """
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])

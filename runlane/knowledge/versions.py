@@ -148,10 +148,11 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
 
 
 def _next_branch(fix: str, next_fix: str) -> str:
-    """Return the first version of the next release branch after the one that contains version `fix`.
+    """Return the version at which the release branch of `fix` ends and the next branch begins.
 
-    The first component in which `fix` and `next_fix` differ is taken to identify the branch. For example,
-    8.5.13 and 9.1.6 give 9.0, whereas 8.5.13 and 8.7.2 give 8.6.0.
+    Branches are inferred by comparing `fix` with the later version `next_fix`. For example, 8.5.13 and 9.1.6
+    differ in the major version, so the branch is 8.x and the result is 9.0. 8.5.13 and 8.7.2 differ in the
+    minor version, so the branch is 8.5.x and the result is 8.6.0.
     """
     numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
     for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):

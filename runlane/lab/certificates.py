@@ -26,7 +26,7 @@ class CertificateFactory:
         self._authority = (_x509_name(AUTHORITY), _new_key())
 
     def server_context(self, kind: CertificateKind, names: tuple[str, ...]) -> ssl.SSLContext:
-        """Create a TLS context with a new certificate for `names`. The first name is the subject."""
+        """Create a TLS context with a new certificate for `names`. The first is the certificate's subject."""
         key = _new_key()
         subject = _x509_name(names[0])
         issuer, issuer_key = (subject, key) if kind is CertificateKind.SELF_SIGNED else self._authority

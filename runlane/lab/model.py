@@ -43,7 +43,10 @@ class LinkSource(StrEnum):
 
 
 class PlantedFinding(StrEnum):
-    """A vulnerability that a test page deliberately contains. Its value is the ID of the matching check."""
+    """A vulnerability that a test page deliberately contains.
+
+    Each enum value is the ID of the scanner check that detects the vulnerability.
+    """
 
     EXPOSED_GIT = "exposed-git"
     EXPOSED_ENV = "exposed-env"
@@ -113,7 +116,10 @@ class WebConfig:
 
 @dataclass(frozen=True, slots=True)
 class Banner:
-    """A test service that sends a fixed greeting and then a fixed reply. Neither includes a line ending."""
+    """A test service that sends a fixed greeting and then a fixed reply.
+
+    Give both texts without a line ending.
+    """
 
     greeting: str | None
     """Sent on connect. None for a service that waits for the client."""

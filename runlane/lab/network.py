@@ -75,10 +75,10 @@ def parse_base(text: str) -> BaseNetwork:
 
 
 def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
-    """Build an error that says why a test server could not listen on an address, and how to fix that.
+    """Build an error that says why a test server could not listen on `endpoint`, and how to fix that.
 
-    On macOS, loopback addresses must be added by hand. The error's instructions for that use `addresses`, the
-    list of all addresses in the test network.
+    `addresses` lists all addresses of the test network. If the system lacks one, the error shows the macOS
+    commands that add them all.
     """
     match error.errno:
         case errno.EADDRNOTAVAIL:

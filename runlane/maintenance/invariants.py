@@ -453,9 +453,9 @@ async def check(
 ) -> list[Violation]:
     """Check the data consistency rules without changing anything, and return the violations.
 
-    Some rules hold only while the system is idle, and are checked only if `at_rest` is set. The rules for the
-    Redis event streams are among them, and are skipped if `redis` is None. `dead_letters` is the expected
-    number of events that Redis holds because their processing failed.
+    Set `at_rest` if the system is idle, to also check the rules that hold only then. If `redis` is given as
+    well, the Redis event streams are checked too. `dead_letters` is the number of failed events that Redis is
+    expected to hold.
     """
     violations: list[Violation] = []
     for invariant in INVARIANTS:

@@ -96,11 +96,13 @@ async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Run jobs again if adding their results to the inventory failed. Return the original jobs' ids.
+    """Run jobs again if their results could not be added to the inventory. Return those jobs' ids.
 
-    Each job is copied to a new pending job, which inherits the failure count. If the original's step is still
-    open, the copy is added to that step. Otherwise it is added to a new scan run. Jobs of cancelled runs and
-    steps are skipped. A job is never copied twice, because the original is marked as no longer retryable.
+    Each job is retried as a new job that keeps the original's failure count. The new job joins the same step
+    of the same scan run if that step is still open. Otherwise it goes into a new run.
+
+    Jobs of cancelled runs and steps are skipped. The original job is marked as not retryable, so a repeated
+    call does not retry it twice.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -340,10 +342,10 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Resend the "reload your state" signal to workflows that have not acted on it in time.
+    """Signal workflows again if they have not acted on an earlier "reload your state" signal in time.
 
-    Returns the number of signals queued. A workflow is skipped if the earlier signal is still waiting to be
-    sent. One call signals at most `limit` scan run workflows and at most `limit` child workflows.
+    A workflow is skipped if its earlier signal has not been sent yet. `limit` applies separately to the
+    workflows of scan runs and to their child workflows. Returns the number of signals queued.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -355,18 +357,19 @@ async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID
 
 
 async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Queue a request to start the workflow of each unfinished run, and return the ids of those runs.
+    """Make sure that each unfinished scan run has a Temporal workflow, by queuing a request to start one.
 
-    Runs that already have such a request are skipped. The request is harmless if the workflow is running.
+    The request is harmless if the workflow is already running. A run is skipped if it already has a queued
+    start request. Returns the ids of the runs for which a request was queued.
     """
     return await query.fetch_values(conn, _RESTART_RUNS, run_ids)
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Find jobs whose scan worker was lost, and signal their workflows to recover them.
+    """Find jobs whose scan worker was lost, and signal the jobs' workflows to recover them.
 
-    A worker is lost if it is offline, revoked or deleted, or if it has registered again since it took the
-    jobs. Returns the number of signals queued.
+    A worker is lost if it is offline, revoked or deleted. It also counts as lost if it registered again after
+    taking the jobs, for example after a restart. Returns the number of signals queued.
     """
     # Uses the index jobs_dispatched.
     rows = await conn.fetch(_UNOWNED, limit)
@@ -397,8 +400,7 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Signal the workflows of these scan runs to reload their state from the database.
 
-    Returns a list with one element per newly queued signal. Use only its length: the ids in it are not
-    necessarily those of the signaled runs.
+    The length of the returned list is the number of signals queued. Its contents have no meaning.
     """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

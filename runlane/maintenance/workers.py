@@ -4,11 +4,11 @@
 If a worker sends heartbeats but does not pick up waiting jobs, it is told to restart its polling. If that
 does not help, it is marked as offline until it polls again.
 
-A worker that sends no heartbeats is marked as offline too. The API processes usually notice that first, so
-this module is a fallback.
+A worker that sends no heartbeats is marked as offline too. The API processes usually detect missing
+heartbeats first, so this check is a fallback.
 
-Both checks need a healthy observer: the first needs a gateway (the proxy through which workers poll
-Temporal), and the second an API process. This keeps workers from being blamed for a server outage.
+Workers are not marked as offline during a server outage. Polling is checked only while a gateway (the proxy
+through which workers poll Temporal) is healthy. Heartbeats are checked only while an API process is healthy.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -99,11 +99,12 @@ async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: fl
 
 
 async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
-    """Tell scan workers to restart their polling, or mark them as offline if that has not helped.
+    """Tell scan workers that have stopped polling Temporal for jobs to start polling again.
 
-    A worker is marked as offline if it is still not polling `poll_s` seconds after it was first told. The
-    restart message can be lost, so every call sends it again. Returns the ids of the workers that were told
-    for the first time or marked as offline.
+    Every call repeats this instruction, because it can be lost. A worker that is still not polling `poll_s`
+    seconds after the first instruction is marked as offline.
+
+    Returns the ids of the workers that got their first instruction or were marked as offline.
     """
     flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, list(worker_ids), poll_s)
     offline = await handle_lost_workers(

@@ -24,7 +24,7 @@ from runlane.notifications.model import format_text, matches_pattern
 class FeedItem:
     """One event or notification in a stream, with its JSON `body`.
 
-    If it has no `recipient`, the whole workspace may see it.
+    If `recipient` is not set, every member of the workspace may see the item.
     """
 
     position: int

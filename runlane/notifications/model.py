@@ -173,10 +173,10 @@ def get_cause(event: BusEvent) -> str | None:
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
-    """Return how many of the first `events` can be handled by creating at most `max_rows` notifications.
+    """Return the number of events, from the start of `events`, that fit in one batch.
 
-    The first event is always counted, even if it alone needs more. `sizes` maps each workspace to its number
-    of recipients.
+    A batch may create at most `max_rows` notifications, but always includes the first event. `sizes` maps
+    each workspace to its number of recipients.
     """
     # An event that is added to an existing summary notification creates no rows.
     if len(events) * max(sizes.values(), default=0) <= max_rows:

@@ -253,10 +253,10 @@ async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> lis
 
 
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
-    """Create a notification of each event for every recipient that the notification rules select.
+    """Notify the recipients that the notification rules select for each event.
 
-    Similar events may be combined into one summary. The caller must hold the lock of the event consumer for
-    notifications, so that there is only one writer.
+    Similar events may be combined into one summary. Only one caller may write notifications at a time, so the
+    caller must hold the notification consumer's lock.
     """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
@@ -280,7 +280,7 @@ def _in_inbox(workspace_id: UUID, recipient: str) -> Condition:
 def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
     """Split the notification recipients of several workspaces into chunks of at most `size` recipients.
 
-    Each chunk is keyed by workspace.
+    Each chunk maps workspace ids to the recipients from that workspace.
     """
     recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
     for start in range(0, len(recipients), size):

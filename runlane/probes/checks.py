@@ -134,7 +134,7 @@ def find_default_login(response: WebResponse, name: str) -> str | None:
 
 
 def find_exposed_git(response: WebResponse) -> str | None:
-    """Return evidence if the response is a Git HEAD file, whatever its content type, or else None."""
+    """Return evidence if the response is a Git HEAD file, or else None. The content type is ignored."""
     head = response.text.strip()
     if response.status != 200 or not _GIT_HEAD.fullmatch(head):
         return None

@@ -165,8 +165,9 @@ class _ZoneScan:
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
 
-        Names that are delegated to other DNS servers are looked up separately. If the transfer is complete,
-        names from earlier scans that it does not contain are also looked up.
+        The transfer has no reliable records for subdomains that are delegated to other DNS servers, so those
+        subdomains are looked up with ordinary queries. So are the names from earlier scans that are missing
+        from a complete transfer.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
@@ -181,8 +182,9 @@ class _ZoneScan:
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
         """Try each word as a subdomain (`mail` gives `mail.example.com`), and return the names that exist.
 
-        A wildcard DNS record makes every name resolve, so names that resolve only through it are left out.
-        One name that matches the wildcard is added, so that the host it points to is still scanned.
+        With a wildcard record such as `*.example.com`, every guess resolves. Guesses that only match the
+        wildcard are therefore left out. One sample name is returned in their place, so that the host behind
+        the wildcard is still scanned.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

@@ -1,7 +1,8 @@
 """The outbound connections of the built-in scanners, which may reach only addresses that the job allows.
 
-To prevent DNS rebinding, a name is resolved once and connections go to the checked address; the name is used
-only for Host and SNI. Excluded names, addresses and ports are refused before any packet is sent.
+To prevent DNS rebinding, a host name is resolved and checked once, and all connections go to the resulting IP
+address. After that, the name is used only in the HTTP `Host` header and for TLS SNI. Excluded names,
+addresses and ports are refused before any packet is sent.
 """
 
 import asyncio
@@ -127,7 +128,7 @@ class Scope:
     """The hosts that a web scan may contact when it follows redirects and links.
 
     `addresses` maps the allowed host names to their IP addresses. If `domain` is given, all names in that
-    domain are allowed too. Each host is resolved at most once, and all requests to it go to that IP address.
+    domain are allowed too. The first IP address found for a host is used for all requests to that host.
     """
 
     def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:
@@ -141,8 +142,8 @@ class Scope:
         `host` must already be normalized.
 
         Raises:
-            EgressDenied: The destination is out of scope or excluded, or the port is used by printers, which
-                would print the request.
+            EgressDenied: The destination is out of scope, is excluded or is a printer port. Printer ports
+                are never contacted, because a printer would print the request.
             DnsLookupError: The DNS query failed.
             OSError: The host has no address.
         """

@@ -74,7 +74,7 @@ class TlsClient:
         return Handshake(True, read_session(self._tls), is_established=True)
 
     async def request(self, data: bytes) -> bytes:
-        """Send data after the handshake and return the start of the response, or raise `OSError`."""
+        """Send data after the handshake and return the start of the response. Raises `OSError` on failure."""
         self._tls.write(data)
         return await self._run(lambda: self._tls.read(1_024))
 

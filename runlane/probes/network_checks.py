@@ -1,4 +1,4 @@
-"""The definitions of the security checks that `dnscheck` and `netcheck` run, and the certificate checks."""
+"""The security checks of the `dnscheck` and `netcheck` scanners, and the code that checks certificates."""
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta

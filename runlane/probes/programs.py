@@ -52,10 +52,9 @@ _WARM_UP_RUNS: Final = 16
 
 
 def warm_up() -> None:
-    """Preload what the built-in scanners would load on first use, so that forked processes start faster.
+    """Import the scanners' dependencies and fill their caches, so that forked processes start faster.
 
-    Some of the imported modules are library internals. If a library removes one, probes still work but start
-    more slowly.
+    Import errors are ignored, because some of the modules are library internals that an upgrade may remove.
     """
     for name in _LAZY_IMPORTS:
         with suppress(ImportError):
@@ -65,7 +64,7 @@ def warm_up() -> None:
 
 
 def _run_empty_job() -> None:
-    """Run a job that does nothing, so that forked processes inherit the caches that it fills."""
+    """Run a job that does nothing, to fill this process's caches before it forks."""
     source, jobs = os.pipe()
     output, sink = os.pipe()
     try:

@@ -202,7 +202,7 @@ class _PageVisit:
         page.on("requestfailed", self._on_request_done)
 
     async def capture(self, url: Url, load_s: float) -> str:
-        """Load a web page for at most `load_s` seconds, and take a screenshot of what it shows by then."""
+        """Take a screenshot of a web page once it has loaded, or after `load_s` seconds at the latest."""
         session = await self._page.context.new_cdp_session(self._page)
         deadline = asyncio.get_running_loop().time() + load_s
         async with asyncio.timeout_at(deadline):
@@ -229,7 +229,7 @@ class _PageVisit:
         return png
 
     def proxy_error(self) -> str | None:
-        """If the proxy could not connect to the URL that the browser last opened, return the reason."""
+        """Return the proxy's connection error for the URL that the browser last opened, or None."""
         try:
             url = parse_url(self._navigation.url if self._navigation else "")
         except MalformedUrl:

@@ -253,7 +253,7 @@ class _Output:
 
     @property
     def is_broken(self) -> bool:
-        """Whether writing has failed because the reader closed the pipe. All further writes then raise."""
+        """Whether the reader has closed the pipe and a write has failed. If so, every later write raises."""
         return self._error is not None
 
     async def write(self, message: Mapping[str, object]) -> bool:

@@ -74,8 +74,9 @@ class OtherProtocol(NoHttpResponse):
 def candidate_urls(target: ProbeTarget) -> list[Url]:
     """Return the URLs at which to look for a target's web service, in the order to try them.
 
-    If the target has a URL, only that is returned. Otherwise they are `https://host:port/` and
-    `http://host:port/`, or just one of these if it is known whether the port uses TLS.
+    If the target has a URL, only that URL is returned. Otherwise the result is `https://host:port/` followed
+    by `http://host:port/`. If `target.tls` is true or false, only the URL with the matching scheme is
+    returned.
 
     Raises:
         BadInput: The target has neither a port nor a valid URL.
@@ -168,10 +169,10 @@ class WebClient:
         return response
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
-        """Check whether an error response, such as a 403, means that the whole site has blocked the scanner.
+        """Check whether an error response, such as a 403, means that the site has banned the scanner.
 
-        This requests other paths on the site. If those fail too, it returns an `Inconclusive` with the reason
-        `BLOCKED`. Otherwise it returns None.
+        To find out, other paths on the site are requested. Returns an `Inconclusive` with the reason
+        `BLOCKED` if those requests fail too, and None otherwise.
         """
         if not response.is_refusal or await self.serves_other_paths(response.url):
             return None

@@ -185,12 +185,12 @@ class _Checker:
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
         """Request a URL, retrying once if the server closes the connection without responding.
 
-        If the retry is closed too, the server is assumed to block this URL on purpose, and an empty response
-        is returned.
+        If that happens twice, the server is assumed to block this URL on purpose, and an empty response is
+        returned.
 
         Raises:
-            ClosedWithoutResponse: The first request was closed and is not retried, because it was a login
-                attempt or because the server does not answer a request for another path either.
+            ClosedWithoutResponse: The server closed the connection, and the request was not retried. There is
+                no retry for login attempts, or if the server fails to serve other paths too.
         """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)

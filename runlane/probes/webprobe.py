@@ -65,8 +65,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 async def _request_root(client: WebClient, url: Url) -> WebResponse:
     """Request a service's root URL and return the response.
 
-    If the server drops that request without answering, `_FALLBACK_PATH` is requested instead, and its status
-    and headers are returned as those of the root.
+    Some servers do not answer requests for the root. In that case, the status and headers of `_FALLBACK_PATH`
+    are returned instead.
     """
     try:
         response = await client.get(url)

@@ -211,7 +211,7 @@ def test_a_value_outside_its_citation_is_dropped() -> None:
     bundle = extraction.validate(Bundle([replace(found, value="Low")]), node, load_pack())
 
     assert not bundle.candidates
-    assert "not found at its reported position" in bundle.warnings[0]
+    assert "does not appear at the place" in bundle.warnings[0]
 
 
 def test_unreadable_documents_are_explained() -> None:
@@ -246,7 +246,7 @@ def test_runaway_parsing_is_interrupted() -> None:
         ("subjects: ['(']", "not a valid regular expression"),
         ("products: {engine: {aliases: [NGINX]}}", "also belongs to"),
         ("predicates: {a: {title: A, type: enum, policy: rank}}", "must list its allowed `values`"),
-        ("predicates: {a: {title: A, type: text, policy: rank, patterns: [a]}}", "group named value"),
+        ("predicates: {a: {title: A, type: text, policy: rank, patterns: [a]}}", "group named 'value'"),
     ],
 )
 def test_invalid_packs_name_the_problem(addition: str, message: str) -> None:
