@@ -40,7 +40,7 @@ MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
 
 
 def build_functions(settings: Settings) -> WorkerFunctions:
-    """Return the functions that handlers can ask the queue worker to run, such as database writes."""
+    """Return the functions, such as database writes, that the queue worker runs on behalf of handlers."""
     functions = WorkerFunctions()
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)

@@ -198,18 +198,16 @@ async def list_firings(
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of overdue schedules.
-
-    A schedule is overdue if it missed a start time and it is now too late to start that run.
-    """
+    """Return one page of ids of schedules that missed a scan and can no longer start it late."""
     # Uses the index schedules_expected.
     return await query.fetch_values(conn, _OVERDUE, after, limit)
 
 
 async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
-    """Add a "missed" entry to each schedule's history for every start time that is too old to run late.
+    """Record the scans that these schedules failed to start on time and that are now too late to start.
 
-    Returns `schedule_ids` unchanged. Idempotent.
+    Each such scan gets a "missed" entry in its schedule's history. Returns `schedule_ids` unchanged.
+    Idempotent.
     """
     # Temporal's copy of a schedule that missed a time may be lost or wrong, so the schedule is copied again.
     events, to_sync = [], []
@@ -260,10 +258,10 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Start the scans that a schedule recently missed because Temporal did not trigger it.
+    """Start a schedule's recent scans that are late because Temporal did not trigger them. Idempotent.
 
-    If `is_paused_in_temporal` is true, no scan starts, and the schedule's history gets a "missed" entry for
-    each start time. Idempotent.
+    If the schedule is paused in Temporal (`is_paused_in_temporal`), the late scans are not started. They are
+    recorded as "missed" in the schedule's history instead.
     """
     lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
     schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)
@@ -297,10 +295,10 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
 ) -> FiringRow:
-    """Trigger a schedule directly, rather than through Temporal, and return the new history entry.
+    """Start a schedule's scan for the time `due_at` without a trigger from Temporal.
 
-    `due_at` is the scheduled time. If the scan must wait for the schedule's previous run to end, this
-    requests a workflow that does the waiting and then starts the scan.
+    If the schedule's previous run must end first, a workflow is queued to start the scan afterwards. Returns
+    the new entry in the schedule's history.
     """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)

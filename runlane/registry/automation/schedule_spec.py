@@ -50,7 +50,7 @@ _SHORTHANDS: Final = {
 
 
 class Overlap(StrEnum):
-    """What a schedule does when it is due while its previous run is still unfinished."""
+    """The action to take when a schedule is due while its previous run is still unfinished."""
 
     SKIP = "skip"
     BUFFER_ONE = "buffer_one"
@@ -59,7 +59,7 @@ class Overlap(StrEnum):
 
 
 class FiringOutcome(StrEnum):
-    """What happened when a schedule was due, such as starting a run or skipping it."""
+    """The result of a schedule becoming due, for example that a run was started or was skipped."""
 
     RAN = "ran"
     SKIPPED = "skipped"
@@ -84,7 +84,10 @@ class Calendar:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleTiming:
-    """A schedule's timing: a calendar, or an interval of `every_s` seconds offset by `phase_s`."""
+    """The times at which a schedule is due, given by a cron `calendar` or by a fixed interval.
+
+    An interval is `every_s` seconds long, and is counted from `phase_s` seconds after the Unix epoch.
+    """
 
     calendar: Calendar | None
     every_s: int
@@ -193,13 +196,17 @@ def parse_cron(expression: str) -> Calendar:
 def _parse_field(
     name: str, field: str, minimum: int, maximum: int, words: tuple[str, ...] = ()
 ) -> tuple[int, ...]:
-    """Return the values of one cron field: a list of `*`, `a` or `a-b`, each with an optional `/step`."""
+    """Expand one field of a cron expression into the values that it matches.
+
+    For example, `1,10-20/5` becomes `(1, 10, 15, 20)`.
+    """
     found: set[int] = set()
     for part in field.split(","):
         match = _FIELD.match(part)
         if match is None:
             raise ValueError(
-                f"Invalid {name} {part[:20]!r}. Use *, a value or a range, with an optional /step."
+                f"Invalid {name} {part[:20]!r} in the cron expression. "
+                "Use *, a number, a range such as 1-5, or a step such as */2."
             )
         first, last, step = match.groups()
         if first == "*":
@@ -209,8 +216,8 @@ def _parse_field(
             high = _parse_value(name, last, minimum, words) if last else (maximum if step else low)
         if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
             raise ValueError(
-                f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}. "
-                "A range must go from low to high, and a /step must be at least 1."
+                f"Invalid {name} {part[:20]!r} in the cron expression. Use values from {minimum} to "
+                f"{maximum}. A range must go from low to high, and the step after a / must be at least 1."
             )
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))
@@ -270,10 +277,10 @@ class FiringDecision:
 
 
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
-    """Decide whether a due schedule starts a run, is skipped or waits for its earlier runs to end.
+    """Decide whether a schedule that is due starts its scan now, skips it or delays it.
 
-    `open_runs` counts the schedule's unfinished runs. `waiting` counts its earlier starts that are still
-    waiting for those runs to end.
+    `open_runs` is the number of the schedule's unfinished runs. `waiting` is the number of its scans that
+    have already been delayed until those runs end.
     """
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")

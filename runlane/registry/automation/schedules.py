@@ -38,7 +38,7 @@ ORDERS: Final[Orders] = {"created_at": (schedules.c.id,), "name": (schedules.c.n
 
 @dataclass(frozen=True, slots=True)
 class NewSchedule:
-    """A request to create a schedule. `run` says what to scan and how, and `spec` says when."""
+    """A request to create a schedule. `run` holds the scan's settings, and `spec` holds its timing."""
 
     workspace_id: UUID
     name: str
@@ -130,7 +130,7 @@ async def update_schedule(
     """Update a schedule without affecting the runs that it has already started.
 
     A scan that is still waiting for the schedule's previous run to end uses the new settings. If the timing
-    changes, overdue start times of the old timing are dropped and not reported as missed.
+    changes, scans that were overdue under the old timing are neither started nor reported as missed.
 
     Raises:
         NotFound: `schedule.not_found`.

@@ -104,9 +104,10 @@ WHERE {TRIGGER_EVENT_SQL} = dequeued.event
 
 
 async def create_trigger_commands(conn: Connection) -> None:
-    """Group the queued events by the scan that they trigger, and schedule one run per group. Idempotent.
+    """Request a run of each scan that the queued events have triggered. Idempotent.
 
-    The run is due `DEBOUNCE_S` seconds after the group's first event, so that later events can join it.
+    Events that trigger the same scan share one run. The run is due `DEBOUNCE_S` seconds after the first of
+    them, so that it also covers the events that arrive in the meantime.
     """
     # Uses the indexes workflow_definitions_triggered, pending_triggers_by_definition and
     # pending_triggers_project.

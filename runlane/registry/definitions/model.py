@@ -115,7 +115,7 @@ class Trigger(StrictModel):
 
     @property
     def filters(self) -> dict[str, list[str]]:
-        """The accepted values of each filter that this trigger sets, by filter name."""
+        """This trigger's filters and the values that each accepts, such as `{"severity": ["high"]}`."""
         return self.model_dump(exclude={"event"}, exclude_unset=True)
 
     def as_json(self) -> object:

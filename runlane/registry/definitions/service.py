@@ -47,7 +47,7 @@ _HINT: Final = "See `runlane definition list`."
 
 @dataclass(frozen=True, slots=True)
 class ResolvedDefinition:
-    """A parsed workflow definition. It has an id and version only if it is saved in the workspace."""
+    """A parsed scan definition, with its id and version if it is one that the workspace has saved."""
 
     definition: Definition
     definition_id: UUID | None = None
@@ -120,7 +120,10 @@ async def save_definition(
     validate_resource_name(name)
     await with_profiles(conn, workspace_id, definition)
     if name in BUILTIN:
-        raise Conflict(f"'{name}' is a built-in definition. Choose another name.", code="definition.builtin")
+        raise Conflict(
+            f"The name '{name}' belongs to a built-in scan definition. Choose another name.",
+            code="definition.builtin",
+        )
     await QUOTA.reserve(conn, workspace_id, _IS_LIVE, workflow_definitions.c.name != name)
     changes = {"body": body, "version": workflow_definitions.c.version + 1}
     upsert = (

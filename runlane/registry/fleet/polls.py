@@ -49,10 +49,10 @@ class WorkerPoll:
 async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
     """Record that scan workers are polling these Temporal task queues.
 
-    A worker's `not_polling` flag is cleared once the worker has polled every queue that it had stopped
-    polling.
+    A worker that has stopped polling some queues is flagged as `not_polling`. The flag is cleared once the
+    worker polls all of those queues again.
 
-    Call this outside a transaction. Only one worker's row is then locked at a time, so concurrent calls
+    Call this outside a transaction, so that only one worker's row is locked at a time and concurrent calls
     cannot deadlock.
     """
     if not polls:

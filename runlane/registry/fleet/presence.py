@@ -166,7 +166,10 @@ async def begin_outage(conn: Connection, server: str, since_s: float) -> None:
 
 
 async def end_outages(conn: Connection, server: str) -> None:
-    """Record that a server is available again, whichever process recorded the start of its outage."""
+    """Record that PostgreSQL or Temporal (`server`) is available again.
+
+    This ends every ongoing outage of that server, including those that other processes recorded.
+    """
     statement = update(outages).where(outages.c.server == server, outages.c.ended_at.is_(None))
     await query.execute(conn, statement.values(ended_at=_NOW))
 
@@ -205,7 +208,10 @@ async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[
 
 
 async def close_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> None:
-    """Record that a worker's connection to an API replica broke, unless it has since connected to another."""
+    """Record that a scan worker's connection to the API process `replica` has broken.
+
+    Does nothing if the worker has since connected to another API process.
+    """
     statement = update(workers).filter_by(id=worker_id, incarnation=incarnation, stream_replica=replica)
     notification = func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))
     await query.execute(conn, statement.values(stream_seen_at=None).returning(notification))

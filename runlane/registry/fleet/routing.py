@@ -69,9 +69,10 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows of stalled scan runs that may be able to use these newly online workers.
+    """Tell the workflows of blocked runs that these scan workers have come online.
 
-    Returns the number of signals queued.
+    A run is blocked if it cannot start its jobs. It is signaled only if its workspace may use one of the
+    workers. Returns the number of signals queued.
     """
     return await _nudge(conn, _BLOCKED, worker_ids)
 

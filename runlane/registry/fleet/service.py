@@ -57,7 +57,7 @@ _TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[A-Za-z0-9_-]{{43}}
 
 
 class TokenGeneration(StrEnum):
-    """Whether a scan worker authenticated with its current token, a newly issued one or its previous one."""
+    """The token that a scan worker presented: its current one, a newly issued one or its previous one."""
 
     CURRENT = "current"
     NEXT = "next"  # Newly issued and used for the first time.
@@ -353,10 +353,10 @@ def build_worker_events(
 def build_offline_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build the events for a worker that went offline.
+    """Build the events that report that a scan worker went offline.
 
-    `leaf` is the type of the first event. If the worker serves an internal network, a
-    `worker.network.disconnected` event follows.
+    The list starts with an event of the type `leaf`. If the worker serves an internal network, the list also
+    has a `worker.network.disconnected` event.
     """
     events = build_worker_events(worker, leaf, payload, ordinal)
     if worker.network_id is not None:

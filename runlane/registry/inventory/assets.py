@@ -155,12 +155,13 @@ _Key: TypeAlias = tuple[UUID, str]
 async def ensure_primary_assets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
 ) -> list[Envelope]:
-    """Add the host name or IP addresses of each target to the inventory as assets, if they are missing.
+    """Add each target's own host name or IP addresses to the inventory, unless they are already there.
 
-    A domain or IP address gets one asset of the same name, and a CIDR range gets one per address.
+    A domain or IP address becomes one asset. A CIDR range becomes one asset per address.
 
     Returns:
-        One event per new asset, for the caller to publish. Empty if `run_id` is None.
+        One discovery event per new asset, for the caller to publish. The events name the run `run_id`, so
+        none are built if it is None.
     """
     # New assets get the run's creation time, because a step ignores assets created after its start.
     rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
@@ -198,10 +199,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Record that a host still exists if one of these jobs got a response from a service on it.
+    """Clear the "stale" or "gone" mark of each host on which these jobs found a responding service.
 
-    This clears the host's `stale_at`. It also clears `gone_at` if the host is itself a scan target. A
-    subdomain of a target, for example, stays marked as gone.
+    The "gone" mark is cleared only for a target's own host, such as `example.com`. A discovered subdomain,
+    such as `www.example.com`, stays marked as gone.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
@@ -268,11 +269,13 @@ async def _upsert(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
 ) -> None:
-    """Increment `missed` for each host name that no longer exists according to these jobs.
+    """Mark a host name as gone once repeated scans have found that it no longer exists.
 
-    `absent` lists, by job ID, the names that each job reported as nonexistent. If a job listed a whole DNS
-    zone by a zone transfer, the names missing from that list count as nonexistent too. When `missed` reaches
-    `MISSES_TO_CLOSE`, the name's asset is marked as gone.
+    Each job that finds a name to be nonexistent increments the `missed` column of the name's asset. The asset
+    is marked as gone when `missed` reaches `MISSES_TO_CLOSE`.
+
+    `absent` lists the nonexistent names by job ID. If a job listed a whole DNS zone by a zone transfer, any
+    known name that is missing from that zone counts as nonexistent too.
     """
     rows: list[tuple[object, ...]] = []
     for job in jobs:

@@ -4,8 +4,9 @@ Event IDs are deterministic, so a retried transaction produces the same IDs. An 
 subject, such as an asset, and an "ordinal" that distinguishes repeated events about that subject.
 
 - For a discovery, the ordinal is the run ID.
-- For closing or reopening, it is the observation time, because both can happen within one run.
-- Ports and technologies are not subjects themselves, so their ordinals also name the port or technology.
+- For a closing or reopening, it is the time of the scan, because one run can close and reopen an entry.
+- An event about a port or technology has the asset or service as its subject. Its ordinal therefore also
+  includes the port or technology.
 """
 
 from collections import Counter
@@ -164,10 +165,10 @@ def port_closed(row: PortChange) -> Envelope:
 
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
-    """Build the events for a service that a scan has just seen. The list is empty if there is no news.
+    """Build the events for a service that a scan found to be new, reopened or using an expired certificate.
 
-    `row` is the result of the service's upsert. If its `is_new` or `is_back` (reopened) flag is set, there is
-    a discovery event. If `is_expired` is set, there is an event about the expired TLS certificate.
+    `row` is the result of the service's upsert, whose flags `is_new`, `is_back` and `is_expired` identify
+    these three cases. Returns an empty list if no flag is set.
     """
     if not (row["is_new"] or row["is_back"] or row["is_expired"]):
         return []

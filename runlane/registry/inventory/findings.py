@@ -49,11 +49,14 @@ _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
 
 def _matches_sql(matches: str) -> str:
-    """Build a query that combines the detections of one vulnerability, such as at several URLs.
+    """Build a query that combines several detections of one vulnerability, for example at different URLs.
 
-    `matches` is a SQL expression for a JSON array of detections. The query returns four columns: up to
-    `MAX_MATCHES` distinct detections, their combined evidence, and the first one's location (`matched_at`)
-    and `reproduction` instructions.
+    `matches` is a SQL expression for a JSON array of detections. The query returns four columns:
+
+    1. Up to `MAX_MATCHES` distinct detections.
+    2. Their combined evidence.
+    3. The location of the first detection.
+    4. The instructions for reproducing the first detection.
     """
     return f"""
 SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n'),

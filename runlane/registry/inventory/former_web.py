@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Inventory updates for ports that are still open but no longer speak HTTP.
+"""Inventory updates for services whose port is still open but no longer speaks HTTP.
 
-The service's HTTP details are cleared at once, so that later steps do not treat it as a web service. Its
-URLs, its technologies and the findings at its URLs are closed after `MISSES_TO_CLOSE` such scans.
+As soon as one scan reports this, the service's HTTP details are cleared, so that later steps do not treat it
+as a web service. After `MISSES_TO_CLOSE` scans have reported it, the service's URLs and technologies are
+marked as gone, and the findings at those URLs are resolved.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,10 +45,10 @@ RETURNING o.id, o.asset_id, o.port
 
 
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build an UPDATE that increments `missed` in rows of `table` whose service no longer speaks HTTP.
+    """Build an UPDATE that closes the URLs, technologies or findings of services that stopped speaking HTTP.
 
-    `missed` counts the scans that did not find the row's entry, such as a URL. When the count reaches `$6`,
-    the timestamp column named by `closed_at` is set.
+    Each scan that gets a non-HTTP response increments `missed` in the service's rows of `table`. When
+    `missed` reaches `$6`, the row is closed by setting the timestamp column named by `closed_at`.
 
     `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
     scans' workspace IDs, asset IDs, ports, run IDs and times.
@@ -84,7 +85,7 @@ _RESOLVE_FINDINGS: Final = (
 async def merge_former_web_services(
     conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> None:
-    """Clear the HTTP details of each service whose response to an HTTP probe was not HTTP."""
+    """Clear the stored HTTP details of the services that these jobs found to no longer speak HTTP."""
     probes = [
         (job, port)
         for job in jobs

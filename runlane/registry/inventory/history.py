@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""A record of what each scan run saw, and the differences between runs.
+"""The history of the assets, services and findings that each scan run saw, used to compare runs.
 
-The inventory tables hold only the current state. The `run_observations` table has a row for each asset,
-service or finding that a run saw. It also has a row for each one that was present in the previous scan but
-that the run found to be gone. There is no row for anything that the run did not check, so an unreachable host
-or a shorter port list never looks like a change.
+The inventory tables hold only the current state, so the history is in `run_observations`. That table has a
+row for each entry that a run saw, and for each entry that the run found to have disappeared. It has no row
+for an entry that the run did not check. An unreachable host or a shorter port list therefore never looks like
+a change.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -41,8 +41,8 @@ class EntryKind(StrEnum):
 class ChangeType(StrEnum):
     """The way in which an asset, service or finding changed between scans.
 
-    An entry is reported as `gone` after one scan fails to find it, although the inventory closes the entry
-    only after two such scans.
+    The change is `gone` as soon as one scan no longer finds the item. The inventory itself is more cautious:
+    it lists the item as present until two scans in a row have not found it.
     """
 
     NEW = "new"
@@ -118,7 +118,7 @@ ON CONFLICT (run_id, entry_id) DO NOTHING
 
 
 async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, SubdomainRecord]]) -> None:
-    """Record that a run saw these host names, each given with its asset's ID."""
+    """Add the host names that a run saw to the scan history. `seen` holds `(asset ID, job, record)`."""
     rows = []
     for asset_id, job, record in seen:
         addresses = sorted(record.addresses)
@@ -127,7 +127,7 @@ async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, S
 
 
 async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
-    """Record that a run saw these open ports, each given with its service's ID."""
+    """Add the open ports that a run saw to the scan history. `seen` holds `(service ID, job, record)`."""
     entries = (
         (service_id, job, {"product": record.product, "version": record.version} if record.product else {})
         for service_id, job, record in seen
@@ -136,7 +136,7 @@ async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, Po
 
 
 async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, HttpRecord]]) -> None:
-    """Record that a run got these HTTP responses, each given with its service's ID."""
+    """Add a run's HTTP responses to the scan history. `seen` holds `(service ID, job, record)`."""
     entries = []
     for service_id, job, record in seen:
         labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
@@ -153,7 +153,7 @@ async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, Merge
 
 
 async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, FindingRecord]]) -> None:
-    """Record that a run saw these findings, each given with its ID."""
+    """Add the findings that a run saw to the scan history. `seen` holds `(finding ID, job, record)`."""
     entries = ((finding_id, job, {"severity": record.severity}) for finding_id, job, record in seen)
     await _record_with_assets(conn, EntryKind.FINDING, entries)
 
@@ -209,7 +209,7 @@ WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
 
 
 async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
-    """Count the older, unresolved findings on a run's targets that the run did not check again."""
+    """Count the open findings that earlier scans reported on a run's targets and this run did not recheck."""
     return int(await conn.fetchval(_UNCHECKED, workspace_id, run_id))
 
 
@@ -231,10 +231,10 @@ LIMIT 1
 
 
 def _state_sql(run: str, until: str, other_run: str) -> str:
-    """Build a subquery for what the run `run` knew about the asset, service or finding `e.entry_id`.
+    """Build a subquery for the state of an asset, service or finding (`e.entry_id`) as of a scan run.
 
-    The subquery selects the entry's row of `run_observations` for `run`. If there is none, it selects the
-    entry's latest row up to the time `until`. That fallback ignores the rows of `other_run`. All three
+    The subquery selects one row of `run_observations`: the row that `run` recorded, if there is one.
+    Otherwise it selects the latest row up to the time `until` that was not recorded by `other_run`. All three
     arguments are SQL expressions.
     """
     return f"""

@@ -60,7 +60,7 @@ RecordT = TypeVar("RecordT")
 
 @dataclass(frozen=True, slots=True)
 class MergeJob:
-    """The parsed result of one job attempt, with the target or asset that it scanned and what it covered."""
+    """The parsed result of one scan job attempt, ready to be merged into the inventory."""
 
     job_id: UUID
     attempt: int
@@ -95,18 +95,18 @@ class MergeJob:
 
     @property
     def is_exhaustive(self) -> bool:
-        """Whether the job reported everything that exists in the range that it scanned (`coverage`).
+        """Whether `records` lists everything that the job could find within its scope, such as a port range.
 
-        This is false if the result is incomplete, or if any of its records was dropped as invalid.
+        This is false if the scan did not finish, or if any of its records was dropped as invalid.
         """
         return self.complete and not self.rejections
 
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """Counts of one job's scan records, by what happened when they were added to the inventory.
+    """Counts of the scan records that one job reported: new, updated, out of scope and duplicate.
 
-    `records` is the total, which is the sum of the other four fields.
+    `records` is the sum of these four counts.
     """
 
     records: int
@@ -150,7 +150,7 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Remember a scan record's `key`, and count a duplicate if `job` has reported that key before."""
+        """Note that `job` reported the record identified by `key`. If it did so before, count a duplicate."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
@@ -177,7 +177,7 @@ class MergeTracker:
         self._outside[job.job_id] += count
 
     def defer(self, build_events: Callable[[], None]) -> None:
-        """Run `build_events` in an asyncio task, so that it executes while the caller awaits PostgreSQL.
+        """Schedule `build_events` as an asyncio task, so that it overlaps with the caller's next query.
 
         If `build_events` raises an exception, `flush` re-raises it.
         """
@@ -244,9 +244,12 @@ class LazyRecords(Collection[Record]):
 def chunks(
     jobs: Iterable[MergeJob], record_type: type[RecordT], size: int = CHUNK_SIZE
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
-    """Yield the scan records of all jobs in chunks. Raises `Defect` for a record of an unexpected type.
+    """Yield `(job, scan record)` pairs for all jobs, in lists of at most `size` pairs.
 
-    A chunk may be empty, so that the caller regains control even during a long series of malformed records.
+    Some lists are empty. They let the caller do other work while a large result is being parsed.
+
+    Raises:
+        Defect: A record is not a `record_type`.
     """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
@@ -296,7 +299,10 @@ def can_prove_absence(job: MergeJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PortCoverage:
-    """The ports that a job scanned at each of `addresses`. `inconclusive` ports gave no definite answer."""
+    """The IP addresses and ports that a job scanned.
+
+    `inconclusive` lists the ports for which the scan could not tell whether they are open.
+    """
 
     addresses: tuple[str, ...]
     protocol: str
@@ -342,9 +348,10 @@ def zone_coverage(coverage: Mapping[str, object]) -> str | None:
 
 
 def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int | None:
-    """Return the port that a job reports as not speaking HTTP on one of `hosts`, or None if there is none.
+    """Return the port number if a job reported that the port it probed does not speak HTTP.
 
-    Such a report looks like `{"host": "a.example.com", "port": 22, "is_http": false}`.
+    `coverage` is the job's report, such as `{"host": "a.example.com", "port": 22, "is_http": false}`. Returns
+    None for any other kind of report, or if the reported host is not in `hosts`.
     """
     with suppress(MalformedRecord):
         fields = Fields.from_raw(dict(coverage))
@@ -359,9 +366,10 @@ def url_coverage(coverage: Mapping[str, object]) -> str | None:
 
 
 def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
-    """Return the URL prefixes for which a crawl got no conclusive answer (`coverage["inconclusive"]`).
+    """Return the URL prefixes under which a web crawler could not tell whether pages still exist.
 
-    If that value is invalid, return `[""]`, so that every URL counts as inconclusive.
+    They are read from `coverage["inconclusive"]`. If that value is invalid, the result is `[""]`, a prefix
+    that matches every URL.
     """
     values = coverage.get("inconclusive") or []
     with suppress(MalformedUrl):
@@ -372,7 +380,7 @@ def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class CheckCoverage:
-    """The vulnerability checks that a job completed for a host, one of its ports or the URLs under a path."""
+    """The vulnerability checks that a job completed, and the host, port and URL path that it checked."""
 
     host: str
     port: int | None
@@ -384,10 +392,11 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Return a hash of a vulnerability scan's tool, port, path and named set of checks (`profile`).
+        """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.
 
-        Scans with equal hashes ran the same checks, so a later scan can show that an earlier scan's finding
-        is gone. Returns None if the tool reported no `profile`.
+        The hash covers the tool, port, path and `profile` (the tool's name for the set of checks). It is used
+        to decide whether a later scan would have detected an earlier finding. Returns None if `profile` is
+        not set.
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 
@@ -395,8 +404,8 @@ class CheckCoverage:
 def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
     """Parse a job's report of which vulnerability checks it ran, or return None if the report is invalid.
 
-    The location is given by `url`, or by `host` and `port`. The checks are listed in `checks`, or identified
-    as a group by `profile`.
+    An example is `{"host": "a.example.com", "port": 443, "checks": ["weak-tls"]}`. The report may have `url`
+    instead of `host` and `port`. Instead of listing `checks`, it may name a set of checks in `profile`.
     """
     try:
         fields = Fields.from_raw(dict(coverage))

@@ -100,13 +100,14 @@ WHERE excluded.observed_at >= o.observed_at
 
 
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
-    """Build SQL that increments `missed` for each open port in `table` that a scan checked but did not find.
+    """Build SQL that closes the ports in `table` that repeated scans no longer find open.
 
-    A port is closed when `missed` reaches `$9`, and the statement returns the closed rows. Parameters `$1` to
-    `$8` are arrays with one element per scan; the `unnest` below names them.
+    Each scan that checked a port without finding it open increments the port's `missed` column. The port is
+    closed when `missed` reaches `$9`. The statement returns the closed rows. Parameters `$1` to `$8` are
+    arrays with one element per scan.
 
     `is_covered` is an extra SQL condition that the port's row (alias `o`) must meet. `max_misses` is a SQL
-    expression for the highest value that `missed` may get.
+    expression that caps `missed`.
     """
     # A scan that could not resolve the host name counts only if the asset's stored DNS records confirm that
     # it has no address.
@@ -179,12 +180,12 @@ _Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
 async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Add the open ports that these jobs found to the inventory, and close ports that scans no longer find.
 
-    A port becomes one service of its host, even if it is open on several of the host's IP addresses.
+    If a host has the same port open on several IP addresses, it gets only one service for that port.
 
-    Workers are untrusted, so a reported IP address must belong to the host or be the one that the job was
-    told to scan. Otherwise the port is skipped. If the results were imported from a file, or no address is
-    known, the port is accepted without this check. An unverified address is never stored on the service,
-    because later scans could then hit a third party.
+    Workers are untrusted. A port is skipped unless its reported IP address belongs to the host or is the
+    address that the job was told to scan. This check is not made for results imported from a file, or for a
+    host with no known address. In those cases the reported address is not stored on the service, because a
+    false address could direct later scans at a third party.
     """
     hosts = await _load_hosts(conn, jobs)
     async for chunk in read_ahead(chunks(jobs, PortRecord)):

@@ -74,10 +74,10 @@ SELECT id, count(*) FROM marked GROUP BY id
 
 
 async def find_unconfirmed(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Return one page of IDs of assets for `mark_stale` to process, across all workspaces.
+    """Return one page of IDs of the assets that have something to mark as stale, across all workspaces.
 
-    An entry needs to be marked as stale when no scan has seen it for `days` days. An asset is included if it
-    needs the mark itself. It is also included if at least one of its services, URLs or findings does.
+    An asset is included if it, or one of its services, URLs or findings, has not been seen by a scan for
+    `days` days and is not yet marked as stale. Pass the IDs to `mark_stale`.
     """
     return await query.fetch_values(conn, _FIND, days, after, limit)
 

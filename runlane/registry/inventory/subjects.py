@@ -85,7 +85,7 @@ RecordT = TypeVar("RecordT", bound=HasHost)
 
 
 class HasSubject(Protocol):
-    """A job that has the ID of the target or asset that it scanned."""
+    """The interface of a job object that identifies the target or asset that the job scanned."""
 
     @property
     def workspace_id(self) -> UUID: ...
@@ -127,7 +127,8 @@ def _asset(row: Record) -> PinnedAsset:
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
     """Return, by job ID, the IP address that each job was told to scan.
 
-    Jobs without an address are omitted, except that a job that imports results from a file maps to None.
+    The value is None for a job whose results were imported from a file. Any other job without an address is
+    omitted.
     """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}

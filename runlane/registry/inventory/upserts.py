@@ -45,9 +45,10 @@ def presence_sql(row: str, closed_at: str) -> str:
 def entry_presence_sql(row: str, closed_at: str) -> str:
     """Build the `ON CONFLICT DO UPDATE` assignments for an inventory row that a scan has seen again.
 
-    Like `presence_sql`, they update `first_seen` and `last_seen` and may reopen the row. In addition,
-    `run_id` is set to the earliest run that saw the row, and `stale_at` is cleared if this scan is the most
-    recent.
+    The result has the assignments of `presence_sql` and two more:
+
+    - `run_id` is set to the earliest run that saw the row.
+    - `stale_at` is cleared, unless the row has already been seen at the same time or later.
     """
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,

@@ -170,10 +170,10 @@ def _is_conclusive(record: HttpRecord) -> bool:
 async def _remove_technologies(
     conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
 ) -> None:
-    """Increment `missed` for each known technology, such as nginx, that these jobs no longer detect.
+    """Remove a technology, such as nginx, from a service once repeated scans no longer detect it.
 
-    `ports` lists, by job ID, the ports whose technologies are checked. A technology is removed from its
-    service when `missed` reaches `MISSES_TO_CLOSE`.
+    Each job that does not detect the technology increments its `missed` column. It is removed when `missed`
+    reaches `MISSES_TO_CLOSE`. `ports` lists, by job ID, the ports of the services to check.
     """
     rows = [
         (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)

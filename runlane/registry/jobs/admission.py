@@ -8,8 +8,9 @@ A step scans the inventory as it was when the step started (`scope_as_of`). Its 
 and a cursor on the step tracks the progress. The unique key of `jobs` makes a repeated chunk harmless. Each
 chunk locks the run `FOR SHARE`, so a cancelled run gets no more jobs.
 
-A new target's own host name or IP addresses must be added to the inventory before it gets jobs. A small run
-does that when it is created. A large run does the rest here in chunks, to keep transactions short.
+Before jobs can be created for a new target, its host name or IP addresses must be added to the inventory. The
+first chunk of targets is added when the run is created. This module adds the remaining ones in further
+chunks, to keep transactions short.
 """
 
 from collections.abc import Mapping, Sequence

@@ -59,7 +59,7 @@ class ClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimedJobRow:
-    """A job that has been assigned to a scan worker. `spec` describes what to scan, as passed to the tool."""
+    """A job that has been assigned to a scan worker. `spec` is the tool's input, such as the host to scan."""
 
     job_id: UUID
     attempt: int
@@ -218,9 +218,9 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
     """Handle several of one scan worker's requests for jobs at once, in three database round trips.
 
-    This is a fast path for requests that have no concurrency limit, no rate limit and no secrets. Other
-    requests are skipped, because one of them could deadlock or fail and so roll back the rest. Runs in the
-    caller's transaction.
+    This fast path handles only requests whose jobs have no concurrency limit, rate limit or secrets. Any
+    other request is skipped, because it could deadlock or fail, which would roll back all the requests. Runs
+    in the caller's transaction.
 
     Returns:
         One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
@@ -267,10 +267,10 @@ async def _finish_claim(
     rows: Sequence[Record],
     shares: Mapping[UUID, int | None] | None = None,
 ) -> ClaimResult:
-    """Build the response that gives a worker the jobs in `rows`, and requeue the rest of their batch.
+    """Build the response to a worker that has claimed the jobs in `rows`, and requeue the rest of the batch.
 
-    If `rows` is empty and the worker is repeating an earlier request, the response has the jobs that the
-    earlier request got.
+    When a worker repeats a request, `rows` is empty. The response then lists the jobs that the worker claimed
+    the first time.
     """
     dispatch_id, claimant = request.dispatch_id, (request.worker_id, request.incarnation)
     if not rows:

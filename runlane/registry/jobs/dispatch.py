@@ -112,7 +112,7 @@ WHERE {_ELIGIBLE}
 
 @dataclass(frozen=True, slots=True)
 class StepBacklog:
-    """A summary of the work that a step has left, after its latest batches of jobs were sent to workers."""
+    """Whether a step still has unfinished jobs, and when more of them can be sent to workers."""
 
     step_id: str
     is_live: bool
@@ -220,7 +220,7 @@ class BatchSelector:
 
     @property
     def worker_slots(self) -> int:
-        """The number of job batches that the online workers with the step's tool can run at once.
+        """The total number of job batches that the online workers can run at once for this step's tool.
 
         Valid only after `select` has been called.
         """
@@ -381,12 +381,12 @@ class BatchSelector:
 
     @property
     def _filter_args(self) -> tuple[object, ...]:
-        """The values of `$1` to `$5` in `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
+        """Return the parameters of `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
 
         - `$1`, `$2`: the run id and step id.
-        - `$3`: true if no worker is online, in which case `$4` is ignored.
-        - `$4`: the networks (zones) that the online workers serve.
-        - `$5`: the targets and networks whose rate limit is used up.
+        - `$3`: true if no worker is online, which turns off the filter on `$4`.
+        - `$4`: the ids of the networks that the online workers serve. Jobs in other networks are left out.
+        - `$5`: the ids of the targets and networks whose rate limit is used up. Their jobs are left out.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 

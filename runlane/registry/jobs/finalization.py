@@ -62,7 +62,10 @@ _INTERRUPTED_ERROR: Final = f"{MAX_FREE_ATTEMPTS} attempts were interrupted. Che
 
 
 class BatchEnding(StrEnum):
-    """How the activity that ran a batch of jobs ended. This decides the outcome of jobs without a result."""
+    """How the Temporal activity that ran a batch of jobs ended.
+
+    If the worker submitted no result for a job, the job's outcome is derived from this value.
+    """
 
     ENDED = "ended"  # It returned, so the worker has lost any job without a result.
     LOST = "lost"  # Heartbeat timeout or broken control stream.
@@ -110,7 +113,10 @@ class OpenAttempt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """A worker's scan records, which wait in the database or object storage to be added to the inventory."""
+    """Scan records that a worker has submitted and that have not yet been added to the inventory.
+
+    The records are either in `body` or in object storage under `object_key`.
+    """
 
     result_id: UUID
     body: bytes | None
@@ -256,10 +262,10 @@ async def list_staged_bodies(conn: Connection, attempts: Sequence[OpenAttempt]) 
 
 
 async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[OpenAttempt]:
-    """Lock the given job attempts and return the ones that are still in progress.
+    """Lock the given job attempts, and return those whose outcome the caller can now record.
 
-    An attempt is omitted if its worker submitted a result after `attempts` was read. The caller has not
-    loaded that result, so the attempt must be handled later.
+    An attempt is omitted if it has already ended. It is also omitted if its worker submitted a result after
+    the caller read `attempts`, because the caller has not loaded that result.
     """
     if not attempts:
         return []
@@ -351,9 +357,9 @@ async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt])
 
 
 async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt]) -> None:
-    """Add one to the count of failed merges for each of these job attempts.
+    """Record a failure to add the results of these job attempts to the inventory.
 
-    A merge adds the attempt's result to the inventory. It will be retried.
+    This increments each attempt's `merge_failures`, which limits the number of retries.
     """
     await conn.execute(_COUNT_MERGE_FAILURE, [a.job_id for a in attempts], [a.attempt for a in attempts])
 
@@ -365,17 +371,17 @@ async def close_dispatches(
     is_lost: bool,
     finalized: Sequence[FinalizedAttempt] = (),
 ) -> set[UUID]:
-    """Mark batches of jobs as ended, and requeue their unclaimed jobs after a short delay.
+    """Mark batches of jobs as ended, and requeue the jobs that no worker claimed, after a short delay.
 
     Set `is_lost` if the batches ended because a worker disappeared. Each requeued job then runs in a batch of
     its own.
 
-    `finalized` is an optional optimization. It lists the job attempts whose outcomes the caller has just
-    recorded. If it covers every job of a batch, that batch is not searched for unclaimed jobs.
+    `finalized` lists the job attempts whose outcomes the caller has just recorded. It is optional and only
+    saves work: a batch whose jobs are all listed there is not searched for unclaimed jobs.
 
     Returns:
-        The ids of batches that still have jobs in progress, because a worker claimed those jobs at the last
-        moment. The caller must record the outcomes of those jobs too.
+        The ids of batches in which a worker claimed jobs just before the batch ended. Those jobs are still in
+        progress, and the caller must record their outcomes too.
     """
     counts = Counter(decision.attempt.dispatch_id for decision in finalized)
     with_others = await conn.fetch(_WITH_OTHER_JOBS, dispatch_ids, [counts[i] for i in dispatch_ids])
@@ -390,10 +396,13 @@ async def close_dispatches(
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete raw job results: those in `result_ids`, and all that belong to the batches `dispatch_ids`.
+    """Delete the raw job results that are no longer needed.
 
-    A result is kept if a job in progress still refers to it. It is also kept if adding it to the inventory
-    failed and may be retried. Returns the object storage keys that the caller should delete after committing.
+    The candidates are the results in `result_ids` and all results of the batches in `dispatch_ids`. A
+    candidate is kept if a job in progress still refers to it, or if it could not be added to the inventory
+    and may be tried again.
+
+    Returns the object storage keys that the caller should delete after committing.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]

@@ -288,8 +288,8 @@ async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None
     )
     if await query.fetch_value(conn, statement.with_for_update(key_share=True)) is None:
         raise Invalid(
-            f"The uploaded result '{ref.key}' matches no upload that this worker requested. "
-            "Check its key, size and SHA-256 hash.",
+            f"The submitted result file '{ref.key}' does not match any of this worker's upload requests. "
+            "Submit the same key, size and SHA-256 hash as for the upload.",
             code="result.object",
         )
 

@@ -30,9 +30,9 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return, by job id, what the inventory knows about the service that each web scan job will scan.
+    """Return, by job id, the inventory's details about the service that each web scan job will scan.
 
-    The result is empty if `tool_id` is not a built-in web scanner. Each job gets the keys that apply to it:
+    The result is empty if `tool_id` is not a built-in web scanner. A job's details may have these keys:
 
     - `domain`: the target's domain.
     - `was_web`: whether the port is known to speak HTTP.

@@ -18,7 +18,10 @@ CAUSE_SCOPE: Final = "scope"  # a new exclusion
 def job_created_event(
     job_id: UUID, run_id: UUID, template: Record | Mapping[str, Any], cause: str | None = None
 ) -> Envelope:
-    """Build the `job.created` event for a new job. Its step, tool and target are read from `template`."""
+    """Build the `job.created` event for a new job.
+
+    `template` is a job row or a mapping that supplies the job's workspace, step, tool, target and asset.
+    """
     payload = JobCreated(
         job_id=job_id,
         run_id=run_id,

@@ -42,7 +42,7 @@ class PendingReason(StrEnum):
 
 
 class PauseScope(StrEnum):
-    """What a pause of scanning applies to, as stored in `pauses.scope`."""
+    """The extent of a pause of scanning, such as one run or a whole workspace."""
 
     PLATFORM = "platform"
     WORKSPACE = "workspace"
@@ -77,9 +77,10 @@ class LimitUsage:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """The capacity of the workers that can run a job.
+    """The scan workers' availability for one job, used to explain why the job has not started.
 
-    The workers that cannot run the job are counted too, with one field per reason.
+    `slots` is the total capacity of the workers that can run the job. The fields after it count the workers
+    that cannot, by reason.
     """
 
     toolset: str

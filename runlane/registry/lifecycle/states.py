@@ -184,7 +184,7 @@ class Priority(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AttemptDecision:
-    """What happens to a job after an attempt ends: its status change, and any retry delay or reason."""
+    """The decision about a job after one of its attempts ends, such as to retry the job after a delay."""
 
     verb: JobVerb
     charged: bool

@@ -37,7 +37,10 @@ class BatchInput:
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """A scan worker's report of how a batch ended. It is only a hint: job outcomes are in the database."""
+    """A scan worker's report of how a batch of jobs ended.
+
+    The outcomes of the individual jobs are read from the database, not from this report.
+    """
 
     dispatch_id: str
     outcome: str = "ended"

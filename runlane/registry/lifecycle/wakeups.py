@@ -1,7 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Signals to the workflows of scheduled scans that are waiting for an earlier run to end.
+"""Signals that wake delayed scheduled scans.
 
-Each signal is stored in the caller's transaction and sent to Temporal after the commit.
+A scheduled scan may have to wait, in a Temporal workflow, until the schedule's previous run ends. Each signal
+to that workflow is stored in the caller's transaction and sent after the commit.
 """
 
 from typing import Final

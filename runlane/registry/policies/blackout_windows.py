@@ -10,7 +10,7 @@ from runlane.core.errors import Invalid
 
 
 class BlackoutPolicy(StrEnum):
-    """What happens to jobs that are running when a blackout window begins."""
+    """The way to handle jobs that are already running when a no-scan period (blackout window) begins."""
 
     FINISH = "finish"
     CANCEL = "cancel"  # They are killed without using a retry, and run again after the window closes.

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Blackout windows: periods in which a workspace, target, group, tag or internal network is not scanned.
 
-When a job that a window covers is about to be dispatched or claimed, it is postponed to the end of the window
-instead. Jobs that are already running finish or are interrupted; see `runlane.registry.jobs.preemption`.
+Each job is checked before it is sent to a worker, and again when the worker claims it. If a window applies,
+the job is postponed until the window ends. For jobs that are already running when a window begins, see
+`runlane.registry.jobs.preemption`.
 """
 
 from collections.abc import Sequence
@@ -54,7 +55,7 @@ class NewWindow:
 
 @dataclass(frozen=True, slots=True)
 class BlackoutRow:
-    """A stored no-scan period (blackout window), with either its one-off or its weekly fields set."""
+    """A stored no-scan period (blackout window), which either occurs once or repeats weekly."""
 
     id: UUID
     target_id: UUID | None
@@ -87,7 +88,10 @@ class OpenWindow:
 
     @property
     def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The `(target id, group id, tag, network id)` that this no-scan period is limited to, if any."""
+        """The `(target id, group id, tag, network id)` to which this no-scan period applies.
+
+        All four are None if it applies to the whole workspace.
+        """
         return self.target_id, self.group_id, self.tag, self.network_id
 
     @property
@@ -224,9 +228,9 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Postpone a step's jobs until the end of any current no-scan period (blackout window) that covers them.
+    """Postpone the jobs of a step that fall under a no-scan period (blackout window), until the period ends.
 
-    Returns one message for users per window that is delaying the step's jobs.
+    Returns one user-facing message for each period that is delaying the step's jobs.
     """
     # Uses the index jobs_live.
     reasons = []
@@ -239,7 +243,10 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
 
 
 async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_id: UUID) -> None:
-    """Remove jobs from a batch and postpone them if a no-scan period (blackout) covers them now."""
+    """Postpone the jobs of a batch that fall under a no-scan period (blackout window) now in effect.
+
+    The postponed jobs are removed from the batch.
+    """
     # Uses the index jobs_dispatched.
     for window in await list_open_windows(conn, workspace_id, lock=True):
         await conn.execute(_DEFER_DISPATCHED, window.until, *window.scope, dispatch_id)

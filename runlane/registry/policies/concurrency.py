@@ -56,7 +56,10 @@ def covers_sql(workspace: str, toolset: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class JobCapacity:
-    """How many more jobs the applicable job limits allow to start. `jobs` is None if there is no limit."""
+    """The number of additional jobs that may start under the limits on concurrency and start rate.
+
+    `jobs` is None if no limit applies.
+    """
 
     jobs: int | None = None
     wait_s: float = RECHECK_S
@@ -176,11 +179,11 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 
 
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
-    """Lock the limits on job concurrency and start rate, and return how many more jobs `waiter` may queue.
+    """Return how many more jobs a run's workflow (`waiter`) may queue, and lock the job limits that apply.
 
-    `waiter` is a run's workflow. Other workflows that are waiting for the same limits go first if they have a
-    higher priority, or the same priority and a longer wait. If capacity is free, this function signals those
-    other workflows. A signaled workflow that does not respond in time is removed from the waiting list.
+    A job limit caps concurrent jobs or job starts per minute. Workflows that wait for the same limit are
+    served by priority, and then by longest wait. If capacity is free, the workflows ahead of `waiter` are
+    signaled to use it. A workflow that does not respond to the signal in time loses its place.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -204,19 +207,19 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
 
 async def nudge_first_waiters(conn: Connection) -> int:
-    """Wake the next workflow that is waiting for each limit on job concurrency or start rate.
+    """Wake the first workflow on the waiting list of each limit on job concurrency or start rate.
 
-    Call this when a run stops using its share of such a limit. Returns the number of signals queued.
+    Call this when a run no longer needs capacity that it was using. Returns the number of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """If any of these batches belongs to a step that has ended, wake the next waiter of each job limit.
+    """Wake workflows that are waiting to start jobs, if a step has ended and so freed capacity.
 
-    A waiter is a workflow that is waiting for a limit to allow more jobs. An ended step starts no more jobs,
-    so a waiter can use that step's share of the limits. Returns the number of signals queued.
+    If any batch in `dispatch_ids` belongs to a step that has ended, the first workflow on each job limit's
+    waiting list is signaled. Returns the number of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -228,16 +231,19 @@ async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacit
 
 
 async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
-    """Remove a workflow from the waiting lists of job limits, once it has capacity or no longer needs any."""
+    """Remove a workflow from the waiting lists of the job limits that `capacity` identifies.
+
+    Call this when the workflow may start its jobs or has none left to start.
+    """
     await conn.execute(_REMOVE_WAITER, list(capacity.limit_ids), waiter.workflow_id)
 
 
 async def count_claims(
     conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Add the jobs that a worker has just claimed to the usage of each job limit in `capacity`.
+    """Count the jobs that a worker has just claimed toward the limits on concurrency and start rate.
 
-    `claimed` holds `(job id, attempt)` pairs.
+    `capacity` identifies the limits. `claimed` holds `(job id, attempt)` pairs.
     """
     if capacity.limit_ids and claimed:
         ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
@@ -273,7 +279,7 @@ async def get_limit_usage(conn: Connection, workspace_id: UUID, toolset: str) ->
 
 
 def describe_scope(workspace_id: UUID | None, toolset: str | None) -> str:
-    """Describe what a job limit applies to, such as a workspace or a group of tools, for a message."""
+    """Describe a job limit's scope, such as a workspace or a group of tools, for use in a message."""
     if workspace_id is None:
         return f"the toolset {toolset} in all workspaces"
     return f"the toolset {toolset}" if toolset else "the workspace"
@@ -355,12 +361,12 @@ _COLUMNS: Final = query.columns(limits, LimitRow)
 
 
 async def set_limit(conn: Connection, request: NewLimit, audit: AuditContext) -> LimitRow:
-    """Create a job limit or replace its values.
+    """Create or replace a limit on concurrent jobs or on job starts per minute.
 
     Idempotent. An audit event is written only if something changed.
 
     Raises:
-        Invalid: `limit.empty`, if neither value is set; `toolset.unknown`.
+        Invalid: `limit.empty`, if neither `max_in_progress` nor `per_minute` is set; `toolset.unknown`.
     """
     if request.max_in_progress is None and request.per_minute is None:
         detail = "Set `max_in_progress`, `per_minute`, or both."

@@ -35,7 +35,10 @@ def covers_sql(job: str) -> str:
 
 
 def is_excluded_sql(job: str) -> str:
-    """Build a SQL condition for whether a scan exclusion forbids the job with this table alias."""
+    """Build a SQL condition that is true if a job would scan an excluded host, network or port.
+
+    `job` is the alias of the jobs table.
+    """
     return f"EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})"
 
 
@@ -97,13 +100,12 @@ async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
 async def get_deny_lists(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
-    """Return a deny list for each target, by target id.
+    """Return the hosts, networks and ports that tools must not scan, as one list per target id.
 
-    A deny list holds the hosts, networks and ports that must not be scanned. Tools receive it as their `deny`
-    option.
+    Tools receive these entries as their `deny` option. The result may also have the key None, whose entries
+    apply to every target.
 
-    The list under the key None applies to every target. All the targets must be in the internal network
-    `network_id`, or in no internal network if it is None.
+    `network_id` is the internal network that all the targets are in, or None if they are not in one.
     """
     deny_lists: dict[UUID | None, list[str]] = {}
     for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id):

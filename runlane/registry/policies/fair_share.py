@@ -52,7 +52,10 @@ class SharedUsage:
 
     @property
     def max_slots(self) -> int:
-        """The cap on this workspace's concurrent batches on shared workers while other workspaces wait."""
+        """The most job batches that this workspace may run at once on shared workers.
+
+        The cap applies only while other workspaces are waiting for those workers.
+        """
         return max(1, floor(self.slots * self.share))
 
     @property
@@ -86,10 +89,10 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Take a lock, and return a workspace's usage of the scan workers that all workspaces share.
+    """Return a workspace's usage of the shared scan workers, to decide whether it may start another batch.
 
-    Call this to decide whether a shared worker may take the job batch `dispatch_id`. The usage does not
-    include that batch. The lock allows one such decision at a time per group of tools.
+    `dispatch_id` is that batch, which is not counted in the usage. A lock is held until the transaction ends,
+    so that only one such decision is made at a time for each group of tools.
     """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -101,9 +101,9 @@ async def check_rates_sufficient(
 
 @dataclass(frozen=True, slots=True)
 class NewRate:
-    """A request for a scan rate limit on a target, network or workspace.
+    """A request to limit the scan rate for a target, network or workspace.
 
-    Without a workspace, the limit applies separately to every target on the platform.
+    If `workspace_id` is None, the limit is platform-wide: each target may be scanned at up to `per_second`.
     """
 
     workspace_id: UUID | None
@@ -190,9 +190,10 @@ async def _announce_change(
 
 @dataclass(frozen=True, slots=True)
 class RateReservation:
-    """Rate limit capacity that is set aside for one step, because other steps have overtaken it too often.
+    """A hold on some rate limits, which lets a starved step use them before other steps do.
 
-    `keys` identifies the reserved limits by the id of their target, network or workspace.
+    A step is starved when other steps have repeatedly started jobs while it waited. `keys` holds the ids of
+    the targets, networks or workspace whose limits are reserved.
     """
 
     step: StepKey
@@ -254,9 +255,11 @@ SELECT EXISTS (SELECT FROM served)
 
 
 async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
-    """Return the rate limit capacity that the workspace has set aside for a long-waiting step, or None.
+    """Return the workspace's rate limit reservation, or None if it has none.
 
-    In the result, `has_precedence` is true if the capacity is for another step that must go before `step`.
+    A reservation lets a step that has waited too long use the rate limits first. `step` is the step that
+    wants to start jobs now. If it must wait for the reservation's owner, the result's `has_precedence` is
+    true.
     """
     row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
     return (
@@ -375,10 +378,10 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return the ids of a job's target, network and workspace, to look up its limits in `rates`.
+        """Return a job's target id, network id and workspace id, which are the keys of its limits in `rates`.
 
-        If the platform has a default limit per target, this also adds that limit to `rates` for the job's
-        target, unless the target already has an entry.
+        Side effect: if the target is not yet in `rates`, it is added with the platform's default limit, if
+        any.
         """
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
@@ -386,7 +389,7 @@ class RateCapacity:
         return [target_id, job["network_id"], self.workspace_id]
 
     def apply_reservation(self) -> None:
-        """Mark rate limits as fully used if they are reserved for another step that must go first."""
+        """Treat rate limits as fully used if they are reserved for another step that has waited too long."""
         for key in (
             self.reservation.keys if self.reservation is not None and self.reservation.has_precedence else ()
         ):
@@ -421,14 +424,14 @@ async def get_capacity(
     *,
     count_unclaimed: bool,
 ) -> RateCapacity:
-    """Return a workspace's rate limits and how much of each is still free for a tool's jobs.
+    """Return a workspace's rate limits and their unused capacity, in packets or requests per second.
 
-    Rates are in packets or requests per second. If `count_unclaimed` is true, queued jobs count as using
-    capacity, in addition to running jobs.
+    Running jobs always count as using capacity. Queued jobs count too if `count_unclaimed` is true.
 
-    Pass `step`, a `(run id, step id)` pair, to get the capacity for one step. A limit then counts as fully
-    used if it is reserved for another step that must go first. The result's `min_share` is set to the lowest
-    rate at which the jobs of `step` can finish before their timeout.
+    `step` is the `(run id, step id)` of the step that wants to start jobs. Passing it has two effects:
+
+    - A limit counts as fully used if it is reserved for another step that has waited too long.
+    - The result's `min_share` is the lowest rate at which a job of `step` can finish before its timeout.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -466,14 +469,16 @@ async def get_capacity(
 async def allocate_shares(
     conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """Divide the free rate limit capacity among the jobs of a batch, and return each job's rate by job id.
+    """Choose a scan rate for each job of a batch, so that together they stay within the rate limits.
 
-    A rate is in packets or requests per second, or None if the job has no limit. If no capacity is left for a
-    job, it is removed from the batch to run later. If a limit applies but the job's tool cannot be throttled,
-    the job is marked as skipped.
+    If no capacity is left for a job, the job is removed from the batch to run later. If a limit applies but
+    the job's tool cannot be throttled, the job is marked as skipped.
 
-    This locks the workspace's rate limits but does not store the rates. Call `record_shares` in the same
-    transaction to store them.
+    The workspace's rate limits stay locked until the transaction ends. Call `record_shares` in the same
+    transaction to store the chosen rates.
+
+    Returns:
+        Packets or requests per second, by job id. The rate is None for a job that has no limit.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)

@@ -70,7 +70,7 @@ class StoredResult:
 
     @property
     def line_prefix(self) -> bytes:
-        """The bytes with which this job attempt's lines begin in the stored NDJSON result."""
+        """The prefix that identifies this job attempt's lines in an NDJSON result shared by several jobs."""
         return f'{{"job":"{self.body_job_id}","attempt":{self.body_attempt},'.encode()
 
 
@@ -111,8 +111,8 @@ async def get_stored_result(
 ) -> StoredResult:
     """Return the raw result that a worker submitted for a job attempt.
 
-    The default is the latest attempt that has a result. A result is available only until it has been added to
-    the inventory.
+    If `attempt` is None, the latest attempt that has a result is used. A raw result is available only until
+    it has been added to the inventory.
 
     Raises:
         NotFound: `job.not_found`; `result.gone` if no result was submitted or it has been deleted.

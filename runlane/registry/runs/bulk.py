@@ -114,11 +114,11 @@ async def advance(conn: Connection) -> bool:
 async def abort(
     conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
 ) -> OperationRow:
-    """Stop a bulk cancellation early, without restoring the jobs that it has cancelled. Idempotent.
+    """Stop a bulk cancellation early. Jobs that are already cancelled stay cancelled. Idempotent.
 
     Raises:
         NotFound: `operation.not_found`.
-        Conflict: `operation.finished`; `operation.final` if it belongs to a cancelled run or step.
+        Conflict: `operation.finished`; `operation.final` if the operation is cancelling a whole run or step.
     """
     statement = (
         update(operations)

@@ -86,7 +86,7 @@ class OperationRow:
 
 @dataclass(frozen=True, slots=True)
 class CancelResult:
-    """The result of a cancellation. `jobs` is the number of affected jobs, or 0 for a repeated request."""
+    """The result of a cancellation. `jobs` counts the affected jobs, and is 0 if the request was a repeat."""
 
     run_id: UUID
     jobs: int
@@ -254,16 +254,16 @@ async def create_operation(
 
 
 async def notify_operations(conn: Connection) -> None:
-    """Wake the bulk operation task when the transaction commits."""
+    """Wake the background task that cancels jobs in bulk, once the transaction commits."""
     await query.execute(conn, select(func.pg_notify(names.OPERATIONS_CHANNEL, "")))
 
 
 async def _cancel_first_chunk(
     conn: Connection, run: LockedRun, step_id: str | None, audit: AuditContext
 ) -> tuple[list[Record], int]:
-    """Cancel the first chunk of a run's or step's jobs, and create a bulk operation to cancel the rest.
+    """Cancel up to `CHUNK_SIZE` jobs of a run or step now, and leave the rest to a background task.
 
-    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest.
+    Returns the rows of the jobs cancelled now, and the total number of jobs to cancel, now and later.
     """
     action, cause = (AuditAction.STEP_CANCEL, CAUSE_STEP) if step_id else (AuditAction.RUN_CANCEL, CAUSE_RUN)
     chunk = await conn.fetch(_FIRST_CHUNK, run.id, step_id, CHUNK_SIZE)

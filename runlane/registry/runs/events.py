@@ -1,11 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Events that report a run's start and end for its project (`project.run.*`) and targets (`target.scan.*`).
+"""Events that report the start and end of a scan run, per project and per target.
 
-A background task emits the target events in chunks. A target's scan is reported as failed if one of its jobs
-failed, or was skipped because an earlier step failed. If a user cancelled one of its jobs, the target gets no
-end event.
+The project events are `project.run.*`. The target events are `target.scan.*`, and a background task emits
+them in chunks. They have `cause` set to `run`, so that users do not get one notification per target.
 
-Target events have `cause` set to `run`, which stops users from getting one notification per target.
+A target's scan is reported as failed if one of the target's jobs failed, or was skipped because an earlier
+step failed. If a user cancelled one of the target's jobs, no end event is emitted for the target.
 """
 
 from functools import cache
@@ -104,9 +104,10 @@ async def queue_scan_events(
 async def emit_scan_events(conn: Connection) -> bool:
     """Emit the next chunk of `target.scan.*` events, which report that a target's scan started or ended.
 
-    `queue_scan_events` requests these events for a whole run, and the oldest request is served first. Returns
-    False if there is no request or another process is emitting. A retry after a rollback emits the same
-    events.
+    The events must first be requested with `queue_scan_events`. The oldest request is served first. A retry
+    after a rollback emits the same events.
+
+    Returns False if no request is waiting, or if another process is already emitting these events.
     """
     # Uses the indexes pending_scan_events_due and jobs_ended.
     # Runs share targets, so concurrent emitters could commit one target's events out of order.
