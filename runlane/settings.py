@@ -516,16 +516,19 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Order the sources by precedence: arguments, environment, secret files, fallback variables."""
+        """Order the sources of settings, highest precedence first.
+
+        The order is constructor arguments, `RUNLANE_*` variables, secret files, and the alternative variable
+        names in `ALIASES`.
+        """
         aliased = {name: os.environ[alias] for name, alias in ALIASES.items() if os.environ.get(alias)}
         return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, aliased)
 
     @property
     def session_database_url(self) -> str:
-        """The database URL for connections that need session state, such as LISTEN.
+        """The database URL for connections that use session features, such as LISTEN.
 
-        It logs in as the `runlane_system` role. The direct URL, which bypasses a connection pooler, is used
-        if set.
+        This is `database_direct_url`, which bypasses any connection pooler, or else `database_system_url`.
         """
         return self.database_direct_url or self.database_system_url
 

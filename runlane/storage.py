@@ -102,7 +102,7 @@ class UploadSigner:
 
     @property
     def _host(self) -> str:
-        """The object storage's host as a client sends it in the Host header, which omits a default port."""
+        """The Host header for requests to the object storage. It includes the port only if non-default."""
         parts = urlsplit(self.endpoint)
         is_default_port = parts.port in (None, _DEFAULT_PORTS.get(parts.scheme))
         name = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else str(parts.hostname)
@@ -195,9 +195,11 @@ def parse_workspace_id(key: str) -> UUID | None:
 class Storage:
     """An S3 client for one kind of stored object, such as job results.
 
-    `bucket` is the default bucket name for these objects; `config.buckets` can override it. If
-    `config.prefix` is set, objects are stored under `<prefix>/<bucket>/`, but callers use keys without that
-    prefix. Methods raise `Unavailable` if the server is unreachable or rejects the request.
+    `bucket` is the default bucket name for this kind of object. `config.buckets` can map it to another name.
+
+    If `config.prefix` is set, the client transparently prepends `<prefix>/<bucket>/` to every key.
+
+    Methods raise `Unavailable` if the server is unreachable or rejects the request.
     """
 
     def __init__(
@@ -292,7 +294,7 @@ class Storage:
             response.release_conn()
 
     async def discard(self, keys: list[str]) -> None:
-        """Delete objects, ignoring failures of individual ones. Periodic cleanup deletes those later."""
+        """Delete objects on a best-effort basis. Periodic cleanup removes any that could not be deleted."""
         if objects := [DeleteObject(self._prefix + key) for key in keys]:
             # The client sends the request only when its iterator of errors is consumed.
             await _call(

@@ -86,7 +86,7 @@ def _uri(finding: FindingRow) -> str:
 
 
 def _message(text: str) -> dict[str, str]:
-    """Build a SARIF message from plain text, escaping what viewers would read as placeholders or links.
+    """Build a SARIF message from plain text, escaping characters that would form placeholders or links.
 
     Source: SARIF 2.1.0, sections 3.11.5 and 3.11.6.
     """

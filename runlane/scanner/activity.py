@@ -146,10 +146,10 @@ class BatchExecution:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the batch is healthy.
+        """Whether the batch shows no sign of hanging.
 
-        A batch is healthy while it waits for the API. At other times, it is healthy unless a tool has been
-        silent for too long.
+        This is False only if a scan tool has produced no output for too long. It is always True while the
+        batch is waiting for the API.
         """
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 

@@ -26,11 +26,10 @@ class EarlyOutcome:
 
 
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
-    """Resolve a job's host, and return the job with the one permitted IP address that its tool must scan.
+    """Resolve a job's host, choose one permitted IP address to scan, and return the job with that address.
 
-    If the tool should not start, return the job's outcome instead. For example, the job is skipped if the
-    address is forbidden. It completes without records if the host is unknown. It fails with a retryable error
-    if the DNS lookup times out.
+    Returns an `EarlyOutcome` instead if the scan should not start. For example, a forbidden address skips the
+    job, an unknown host completes it without records, and a DNS timeout fails it with a retryable error.
     """
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")

@@ -70,7 +70,7 @@ class BatchSpec:
     def timeout_s(self) -> float:
         """The timeout of each job, in seconds.
 
-        A step's options may lower the tool's default but not raise it.
+        This is the tool's default timeout, or the `timeout_s` option if that is lower.
         """
         limit = self.options.get("timeout_s")
         if isinstance(limit, int | float) and not isinstance(limit, bool) and limit > 0:
@@ -79,7 +79,10 @@ class BatchSpec:
 
 
 class ToolBatch(ABC):
-    """The execution of one batch of claimed jobs. `on_finished` is called when results may be available."""
+    """The base class for running a batch of jobs with one scan tool.
+
+    It calls `on_finished` whenever a job may have finished. Use `take_finished` to collect the results.
+    """
 
     def __init__(self, spec: BatchSpec, tracker: BatchTracker, on_finished: Callable[[], None]) -> None:
         self._spec = spec
@@ -89,7 +92,7 @@ class ToolBatch(ABC):
         self._is_stopped = False
 
     def open_jobs(self) -> list[ClaimedJob]:
-        """Return the unfinished jobs. If `run` has already returned, these jobs were interrupted."""
+        """Return the batch's unfinished jobs. After the batch has stopped, these are the interrupted jobs."""
         return self._tracker.open_jobs()
 
     def take_finished(self) -> list[AttemptResult]:
@@ -128,8 +131,9 @@ class ProbeBatch(ToolBatch):
 
     If the process crashes, the jobs that it was running fail, and a new process runs the remaining jobs.
 
-    Starting a process is slower than most batches, so a process is reused for later batches of the same tool
-    and scan run. It is never shared between runs, to keep their targets and secrets apart.
+    Starting a process often takes longer than running a batch. A process is therefore reused for later
+    batches of the same tool and scan run. Different runs never share a process, so their targets and secrets
+    stay separate.
     """
 
     _tracker: ProbeTracker
@@ -201,8 +205,8 @@ class ProbeBatch(ToolBatch):
     async def _read_output(self, child: ChildProcess) -> ExitInfo | None:
         """Send the batch's jobs to a scanner process, and handle its output.
 
-        Returns the exit status of the process. Returns None without waiting for the exit if the batch was
-        already stopped, or as soon as the batch no longer needs the process.
+        Returns the exit status if the process exits. Returns None, leaving the process running, if all jobs
+        finish first or the batch was already stopped.
         """
         self._child = child
         self._last_output_at = self._loop.time()

@@ -1,6 +1,6 @@
-"""The scan worker's control of its child processes, which a separate launcher process starts for it.
+"""Management of a scan worker's tool processes: starting them, reading their output and killing them.
 
-This module starts them, reads their output and kills them.
+The worker does not fork these processes itself. It asks a helper process, the launcher, to do so.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ log = structlog.get_logger(__name__)
 
 
 class _StderrBuffer(asyncio.Protocol):
-    """An asyncio protocol that keeps only the end of what a child process writes to stderr."""
+    """An asyncio protocol that keeps only the last part of a child process's stderr."""
 
     def __init__(self) -> None:
         self.tail = bytearray()
@@ -64,11 +64,9 @@ class _StderrBuffer(asyncio.Protocol):
 
 
 def _open_pipe(descriptor: int, mode: str) -> FileIO:
-    """Return a file object for a pipe's descriptor, for use by an asyncio transport.
-
-    The descriptor must be closed exactly once, because another thread may reuse its number right away. uvloop
-    closes the descriptor itself, so the file object closes it only under asyncio's standard loop.
-    """
+    """Wrap a pipe's file descriptor in a file object for an asyncio transport."""
+    # Close the descriptor exactly once, because another thread may reuse its number right away. uvloop closes
+    # it itself; under the standard asyncio loop, the file object must close it.
     return FileIO(descriptor, mode, closefd=isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop))
 
 
@@ -143,7 +141,7 @@ class _ChildPipes:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """The settings for starting a child process: a built-in scanner or command line, and its limits."""
+    """The program, environment and limits with which to start a scan tool's process."""
 
     attempt: str
     """Value of RUNLANE_ATTEMPT, which marks the process and its descendants. At most 199 bytes."""
@@ -175,9 +173,9 @@ def call_periodically(
 ) -> Iterator[None]:
     """Call `callback(was_paused)` every `interval_s` seconds until the `with` block ends.
 
-    `was_paused` is true if the call is more than one interval late, because this process was stalled. Nothing
-    was read from child processes during the stall, so the callback should not conclude that a silent child
-    has hung.
+    `was_paused` is true if the call is more than one interval late, which means that the event loop was
+    blocked. No child process's output was read during that time, so the callback should not treat a lack of
+    output as a hang.
     """
     periodic = _PeriodicCall(callback, interval_s)
     try:
@@ -186,8 +184,9 @@ def call_periodically(
         periodic.timer.cancel()
 
 
+# This is a class because a closure that schedules itself would leave a reference cycle behind.
 class _PeriodicCall:
-    """A repeating timer. Unlike a closure that schedules itself, it leaves no reference cycle behind."""
+    """A timer that calls `callback` every `interval_s` seconds."""
 
     def __init__(self, callback: Callable[[bool], None], interval_s: float) -> None:
         self._callback = callback
@@ -264,7 +263,7 @@ class ChildProcess:
         self._pipes.close()
 
     def reset_output(self) -> None:
-        """Reset the output byte counts and saved stderr, so that old output does not affect a new batch."""
+        """Clear the output byte counts and saved stderr before reusing this process for a new batch."""
         self._output.received_bytes = self._pipes.stderr.received_bytes = 0
         self._pipes.stderr.tail.clear()
 
@@ -285,10 +284,10 @@ class ChildProcess:
 
 @dataclass(slots=True)
 class _StartPacing:
-    """State for spacing out the starts of scanner processes of one kind.
+    """A limit on how often new processes are started for one scan tool and run.
 
-    For `interval_s` seconds after `last_start_at`, a new batch waits for an idle process instead of starting
-    another one.
+    For `interval_s` seconds after a process starts, job batches wait to reuse an existing process instead of
+    starting another.
     """
 
     interval_s: float
@@ -328,7 +327,10 @@ class Launcher:
         return await self.launch(spec)
 
     def keep_idle(self, key: Hashable, child: ChildProcess) -> None:
-        """Keep an idle child process for reuse under `key`. It is killed if unused for `IDLE_TIMEOUT_S`."""
+        """Keep an idle child process so that `wait_for_idle` can return it for the same `key`.
+
+        The process is killed if it is not reused within `IDLE_TIMEOUT_S` seconds.
+        """
         if len(self._idle) >= MAX_IDLE_CHILDREN:
             self._remove_idle(next(iter(self._idle))).close()
         timer = asyncio.get_running_loop().call_later(
@@ -342,11 +344,11 @@ class Launcher:
     async def wait_for_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
         """Return an idle child process for reuse, or None if the caller should start a new one.
 
-        The process must have been saved by `keep_idle` under `key`, and must have at least `timeout_s`
-        seconds left before its time limit.
+        A process qualifies if it was passed to `keep_idle` with the same `key`, and will not reach its time
+        limit within `timeout_s` seconds.
 
-        If another process was just started for `key`, this first waits briefly for a process to become idle.
-        A burst of short batches then shares a few processes.
+        This may wait briefly for a busy process to become idle, so that many short job batches can share a
+        few processes.
         """
         # Each start halves the wait, so the total delay stays below twice START_INTERVAL_S.
         loop = asyncio.get_running_loop()

@@ -96,9 +96,9 @@ def replace_environment(environment: Mapping[str, str], mark: str) -> None:
 def set_mark(mark: str) -> None:
     """Set the environment variable `RUNLANE_ATTEMPT`, which identifies this process as a scan tool.
 
-    Other processes read the variable from `/proc/<pid>/environ`. That file ignores changes to `os.environ`,
-    so this also overwrites the memory that the file shows.
+    The new value is also visible to other processes, in `/proc/<pid>/environ`.
     """
+    # /proc/<pid>/environ ignores changes to `os.environ`, so overwrite the memory that it shows.
     if _MARK_ADDRESS:
         ctypes.memmove(_MARK_ADDRESS, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
     os.environ[MARK] = mark

@@ -1,7 +1,6 @@
-"""Splitting of scan tools' untrusted output into lines, and parsing of the built-in scanners' JSON Lines.
+"""Line-by-line reading of scan tools' output, which is untrusted.
 
-The dataclasses `RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating
-them.
+This module splits any tool's output into lines. It also parses the JSON Lines of the built-in scanners.
 """
 
 from collections.abc import Iterable, Mapping
@@ -41,6 +40,7 @@ class TickLine:
     """An output line by which a built-in scanner shows that it is still responsive."""
 
 
+# `RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating them.
 @dataclass(slots=True)
 class RecordLine:
     """An output line of a built-in scanner that holds one scan record of a job, as JSON text."""
@@ -92,7 +92,10 @@ def parse_line(line: bytes) -> ProbeLine:
 
 
 def is_valid_coverage(coverage: object) -> bool:
-    """Return whether a job's report of what it scanned is a JSON object of acceptable size and depth."""
+    """Return whether a job's `coverage` value is a JSON object of acceptable size and depth.
+
+    The value describes the extent of the scan, such as the ports that were checked.
+    """
     try:
         return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
     except orjson.JSONEncodeError:

@@ -176,10 +176,10 @@ class _RunningWorker:
         return cls(worker, asyncio.create_task(worker.run()))
 
     async def wait(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
-        """Wait until the Temporal worker fails, `stop` is set or `renewal` is set.
+        """Wait until the Temporal worker fails or one of the two events is set.
 
-        If `stop` is set, the worker is shut down before this returns. `renewal` is a request to restart
-        polling. If only `renewal` is set, the worker is left running so that its batches can finish.
+        `stop` requests a shutdown: the worker is shut down before this returns. `renewal` asks the caller to
+        start a replacement worker: the old worker is left running so that its job batches can finish.
         """
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]

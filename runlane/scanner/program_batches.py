@@ -100,7 +100,7 @@ class _JobAttempt:
 
 
 class PerJobBatch(ProgramBatch):
-    """A batch with one process or container per job, up to the tool's parallelism at a time."""
+    """A batch that runs each job in its own process or container, at most `tool.parallelism` at a time."""
 
     def __init__(
         self,
@@ -269,14 +269,12 @@ class SharedProcessBatch(ProgramBatch):
 
         Jobs share a process only if they have the same scan exclusions. A job with a rate limit runs alone,
         because the program cannot limit the rate per target.
-
-        Some programs connect through a proxy that allows one IP address per host name. For those programs, a
-        job also runs alone if an earlier job uses another address for the same host name.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
         for job_id, job in self._pinned_jobs.items():
             claimed = self._claimed[job_id]
+            # The proxy allows one IP address per host name, so a job that needs another address runs alone.
             conflicts = (
                 self._adapter.needs_proxy and addresses.setdefault(job.host, job.address) != job.address
             )
@@ -306,11 +304,12 @@ class SharedProcessBatch(ProgramBatch):
     async def _run_group(
         self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
     ) -> list[list[ToolJob]]:
-        """Run a group of jobs in one process, and return the groups to retry.
+        """Scan a group of jobs with one process of the scan program, and return any groups that need a retry.
 
-        If the program fails and time remains, the two halves of the group are returned, to isolate the job
-        that caused the failure. If the launcher (the process that starts programs) crashes, the whole group
-        is returned. Otherwise the list is empty.
+        If the program fails and there is time to retry, this returns the group split into two halves.
+        Retrying each half narrows down the job that caused the failure.
+
+        If the launcher (the helper process that starts programs) crashes, this returns the whole group.
         """
         async with open_network(self._adapter, jobs, options) as network:
             result = await self._run_child(jobs, options, network, deadline)
@@ -366,9 +365,8 @@ class SharedProcessBatch(ProgramBatch):
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
         """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.
 
-        `by_key` maps a record's key, such as an address or URL, to job ids. A record that matches no job is
-        discarded. To make the loss visible to users, the first unfinished job reports that record as
-        rejected.
+        `by_key` maps each scanned address or URL to the ids of its jobs. A record about anything else is
+        discarded, and counted as a rejected record of the first unfinished job so that users see the loss.
         """
         if not line.strip():
             return

@@ -28,7 +28,10 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Return a job's outcome, adding its host's unscanned addresses and any connection problems."""
+        """Add network-related gaps in the scan to a job's outcome, and return the updated outcome.
+
+        The gaps are failed or blocked connections, and IP addresses of the host that were not scanned.
+        """
         if outcome.failure is not None:
             return outcome
         if job.other_addresses and "address" in outcome.coverage:
@@ -50,9 +53,9 @@ class ProgramNetwork:
 async def open_network(
     adapter: Adapter, jobs: Sequence[ToolJob], options: ToolOptions
 ) -> AsyncIterator[ProgramNetwork]:
-    """Provide the DNS server and filtering proxy, if needed, for one process of an external scan program.
+    """Choose the DNS server for an external scan program, and start a proxy if the program needs one.
 
-    The proxy connects only to the IP addresses that were chosen for `jobs`.
+    The proxy lets the program connect only to the IP addresses that `jobs` are meant to scan.
     """
     resolver = options.resolver or _system_resolver()
     if not adapter.needs_proxy:
@@ -70,9 +73,9 @@ async def open_network(
 
 
 def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
-    """Return a job's outcome with a list of the host's other IP addresses, which the job did not scan.
+    """Add the IP addresses of a job's host that were not scanned to the job's outcome, and return it.
 
-    Without this list, the services on those addresses would look absent and be marked as closed.
+    Otherwise the server would assume that the ports on those addresses have closed.
     """
     note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
     return replace(

@@ -1,4 +1,4 @@
-"""Grouping of a worker's concurrent API requests, so that a burst of batches needs few round trips."""
+"""Bulk API requests for a scan worker: concurrent requests are combined to save round trips."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -25,12 +25,13 @@ class _Waiting:
 
 
 class RequestGrouper:
-    """Combines concurrent API requests of one kind into bulk requests. The requests must be idempotent.
+    """Combines concurrent API requests of one kind into bulk calls. The requests must be idempotent.
 
-    Requests that arrive while a call is in progress are sent together with `send_bulk`. That function returns
-    one response per request, or None for a request that failed. Each failed request is repeated alone with
-    `send_one`, so that its caller gets the error. If the API rejects the whole bulk call, every request is
-    repeated alone.
+    Requests that arrive during one call are sent together in the next. `send_bulk` makes the bulk call, and
+    returns a response for each request, or None if that request failed.
+
+    A failed request is sent again on its own with `send_one`, so that its caller gets the specific error. If
+    the API rejects the whole bulk call, all of its requests are sent again in this way.
     """
 
     def __init__(

@@ -49,7 +49,7 @@ class SecretMasker:
         return line
 
     def mask_text(self, text: str) -> str:
-        """Mask the secrets in a text, including partial secrets where the text was cut off."""
+        """Mask the secrets in `text`. This includes partial secrets left by truncating the text."""
         text = self._mask_exact(text)
         return self._mask_fragments(text) if self._fragments else text
 

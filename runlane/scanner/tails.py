@@ -44,9 +44,10 @@ class _RingBuffer:
             self.size_bytes -= len(self.lines.pop(0))
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """Return a job's buffered output lines, starting at line `number`, as `(first line number, lines)`.
+        """Return `(first, lines)`: a job's buffered output lines from line `number` onwards.
 
-        The first line number is greater than `number` if older lines have already left the buffer.
+        `first` is the line number of `lines[0]`. It is greater than `number` if the buffer has already
+        dropped some of the requested lines.
         """
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
@@ -100,7 +101,7 @@ class TailBuffers:
         self._has_subscriptions.set()
 
     async def send_forever(self, api: TailApi) -> None:
-        """Send jobs' new output lines to the API periodically, and sleep while no client follows a job."""
+        """Periodically send the API the new output lines of each job that a client is watching."""
         while True:
             await self._has_subscriptions.wait()
             await self._send(api)

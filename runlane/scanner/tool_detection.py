@@ -44,12 +44,13 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Check which groups of scan tools (toolsets) work on this host. The keys of `slots` name the groups.
+    """Check which toolsets (groups of scan tools) work on this host.
 
-    A toolset is reported as disabled if one of its programs is missing or fails its self-test.
+    `slots` maps each toolset to check to its limit of concurrent batches. A toolset is reported as disabled
+    if one of its programs is missing or fails a test run.
 
-    `work_dir` must be the folder that jobs will use. The self-tests run there, to catch programs that cannot
-    access it, such as snaps.
+    The test runs use `work_dir`, which must be the folder that real jobs will use. This detects sandboxed
+    programs, such as snap packages, that cannot access the folder.
     """
     detected = DetectedTools()
     for toolset, count in slots.items():
@@ -75,9 +76,10 @@ async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: P
 async def find_program(
     program: Program, names: Sequence[str], launcher: Launcher, work_dir: Path
 ) -> tuple[str, str]:
-    """Return the path and version of the first executable among `names` that passes a test run.
+    """Find a working executable for a scan program, and return its path and version.
 
-    If none passes, an executable whose test run merely timed out is accepted.
+    Each of `names` is looked up on PATH and given a test run. The first one that passes is used. If none
+    passes, the first one whose test run timed out is used.
 
     Raises:
         Unavailable: Every candidate is missing, is a different program or fails the self-test.

@@ -94,7 +94,7 @@ class BatchTracker:
         self._open.pop(job_id, None)
 
     def start(self, job_id: str, argv: Sequence[str], *, keep_rejected: bool = False) -> None:
-        """Record the command line of a job's new process, and discard the records of any earlier process."""
+        """Prepare a job for a new process: save the command line and clear the job's scan records."""
         entry = self._open.get(job_id)
         if entry is not None:
             truncated = tuple(argument[:MAX_ARGUMENT_CHARS] for argument in argv)
@@ -193,7 +193,10 @@ class ProbeTracker(BatchTracker):
     def start_child(
         self, now: float, build_argv: Callable[[ClaimedJob], tuple[str, ...]] = lambda job: ()
     ) -> None:
-        """Assign the unfinished jobs to a new scanner process, discarding their earlier records."""
+        """Reset the unfinished jobs, because a new scanner process will run them from the beginning.
+
+        Any scan records that a previous process produced for these jobs are discarded.
+        """
         self._open = {job.job_id: _JobState(job, build_argv(job)) for job in self.open_jobs()}
         self._waiting = deque(self._open)
         self._running_since.clear()

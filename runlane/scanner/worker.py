@@ -46,8 +46,10 @@ async def run_scan_worker(
 ) -> None:
     """Run a scan worker until `stop` is set, by the caller or at the API's request.
 
-    Running batches then get some time to finish, after which their jobs are returned for another worker to
-    run. Running tools in containers requires both a container engine and container settings.
+    At shutdown, running jobs get a grace period. Jobs that do not finish in time are released to other
+    workers.
+
+    Containerized tools are enabled only if `engine` is given and `settings` includes container settings.
 
     Raises:
         JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.

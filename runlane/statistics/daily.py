@@ -131,10 +131,10 @@ async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str
 
 
 async def take_snapshots(conn: Connection, limit: int) -> int:
-    """Save today's inventory counts for up to `limit` workspaces that do not have them yet.
+    """Save today's inventory counts for up to `limit` workspaces, and return the number of workspaces.
 
-    Returns the number of workspaces whose counts were saved. Workspaces created today (UTC) are skipped,
-    because the counts represent the start of the day.
+    A workspace is skipped if its counts for today (UTC) are already saved. It is also skipped if it was
+    created today, because the counts represent the start of the day.
     """
     events = [
         envelope(

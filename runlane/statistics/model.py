@@ -121,7 +121,7 @@ class CounterKey(NamedTuple):
 
 
 class AffectedResources(NamedTuple):
-    """The targets, assets and runs whose changes may have made precomputed target summaries out of date.
+    """The targets, assets and runs that have changed, so that their targets' summaries may need an update.
 
     Each is given as a `(workspace id, resource id)` pair.
     """
@@ -148,9 +148,10 @@ def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
 
 
 def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
-    """Return the targets, assets and runs whose summaries these events may have changed.
+    """Return the targets, assets and runs that these events report as changed.
 
-    Raises `event.malformed` if an event lacks the id of its resource.
+    The caller uses the result to update target summaries. Raises `event.malformed` if an event lacks the id
+    of its target, asset or run.
     """
     affected = AffectedResources(set(), set(), set())
     for envelope in (event.envelope for event in events):
@@ -171,7 +172,7 @@ def _counter_name(envelope: Envelope) -> str:
         return f"{metric}.{RecordSeverity(str(envelope.data.get('severity')))}"
     except ValueError as error:
         raise Invalid(
-            f"The data of event '{envelope.type}' has no valid severity.", code="event.malformed"
+            f"Field 'severity' of event '{envelope.type}' is missing or invalid.", code="event.malformed"
         ) from error
 
 
@@ -180,6 +181,6 @@ def _read_id(envelope: Envelope, name: str) -> UUID:
         return UUID(str(envelope.data.get(name)))
     except ValueError as error:
         raise Invalid(
-            f"The data of event '{envelope.type}' has no valid UUID in the field '{name}'.",
+            f"Field '{name}' of event '{envelope.type}' is missing or is not a UUID.",
             code="event.malformed",
         ) from error

@@ -100,9 +100,9 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
 
 
 async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
-    """Schedule a background update of the "latest run" fields for all targets of these runs. Idempotent.
+    """Schedule an update of the "latest run" shown in the summary of each target of these runs. Idempotent.
 
-    The runs are given as `(workspace id, run id)` pairs. `apply_queued_runs` performs the update.
+    `runs` holds `(workspace id, run id)` pairs. `apply_queued_runs` performs the update in the background.
     """
     await conn.execute(_QUEUE_RUNS, *_unzip(runs))
 

@@ -27,7 +27,7 @@ _RUN_START: Final = f"StartWorkflow:{names.RUN_WORKFLOW}"
 
 
 class OtlpTracer:
-    """A tracer that exports in the background. The SDK reads its other `OTEL_*` variables itself."""
+    """A tracer that exports spans over OTLP in the background, as configured by the `OTEL_*` variables."""
 
     def __init__(self, default_service_name: str) -> None:
         defaults = Resource.create({SERVICE_NAME: default_service_name, SERVICE_VERSION: version("runlane")})

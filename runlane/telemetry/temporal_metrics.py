@@ -1,9 +1,10 @@
 """The Temporal SDK's metrics, copied into this process's Prometheus registry.
 
-The SDK's own Prometheus exporter is not used, for two reasons. It needs a second port, and it labels metrics
-with full task queue names, which reveal workspace ids and change whenever a queue worker restarts.
+The SDK's own Prometheus exporter is not used, because it needs a second port and puts full task queue names
+in labels. Those names reveal workspace ids, and some of them change on every worker restart.
 
-The metrics have the names and meanings that the SDK's exporter gives them when unit suffixes are enabled.
+Metric names match those of the SDK's exporter with its `unit_suffix` option enabled.
+
 Source: Temporal SDK metrics reference.
 """
 

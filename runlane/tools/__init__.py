@@ -60,9 +60,9 @@ class ProcessMode(StrEnum):
 
 
 class FanOut(StrEnum):
-    """The kind of object that a tool scans: targets, assets, services or web services.
+    """The kind of object that a tool scans: targets, assets (discovered hosts), services or web services.
 
-    A step of a run creates one job for each object of that kind.
+    For example, a tool that scans assets gets one job per asset.
     """
 
     TARGETS = "targets"
@@ -73,7 +73,7 @@ class FanOut(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """The definition of a scan tool: what it scans, what kind of records it produces, and its limits."""
+    """The definition of a scan tool: the objects it scans, the records it produces, and its limits."""
 
     name: str
     category: Category

@@ -24,7 +24,7 @@ _WRAPPERS: Final = (
 
 
 class ExclusionKind(StrEnum):
-    """What a scan exclusion forbids scanning: a domain, a host, a network or a port."""
+    """The kind of object that is excluded from scanning: a domain, a host, a network or a port."""
 
     DOMAIN = "domain"  # a name and its subdomains
     HOST = "host"  # one name
@@ -96,7 +96,7 @@ class DenyList:
 
 @lru_cache(maxsize=256)
 def parse_denied(texts: tuple[str, ...]) -> DenyList:
-    """Parse a tool's `deny` option, which lists what must not be scanned.
+    """Parse a tool's `deny` option, the list of hosts, networks and ports that must not be scanned.
 
     Raises `ValueError` for an invalid entry.
     """
@@ -114,9 +114,9 @@ def parse_denied(texts: tuple[str, ...]) -> DenyList:
 
 
 def read_denied(value: object) -> Sequence[str]:
-    """Validate a tool's `deny` option, which lists what must not be scanned, and return the list.
+    """Validate and return a tool's `deny` option, the list of hosts, networks and ports not to scan.
 
-    None gives an empty sequence. Raises `ValueError` if the value is not a list of valid exclusions.
+    Returns an empty sequence for None. Raises `ValueError` if the value is not a list of valid exclusions.
     """
     if value is None:
         return ()

@@ -68,7 +68,7 @@ FROM heads ORDER BY toolset, priority, created_at, id
 
 @dataclass(frozen=True, slots=True)
 class BacklogEntry:
-    """The oldest pending job of one toolset (group of tools) and priority."""
+    """The oldest of the pending jobs that have the same priority and toolset (group of scan tools)."""
 
     toolset: str
     priority: Priority
@@ -262,12 +262,15 @@ class _ToolsetPolicies:
     """Fully allocated rate limits, by the id of their target, network or workspace."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
-        """Return the exhausted rate limits that delay a group of pending jobs, described by `row`."""
+        """Return the rate limits that delay the pending jobs in `row` because they have no capacity left."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:
-        """Return a description of the no-scan period (blackout window) that ends at `due_at`, or None."""
+        """Describe the no-scan period (blackout window) that delays a job until `due_at`.
+
+        Returns None if no such period ends at that time.
+        """
         return next((window.text for window in self.windows if window.until == due_at), None)
 
 
@@ -346,8 +349,8 @@ def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
     """Count the workers that can and cannot run a pending job, to explain why the job is waiting.
 
     Returns `(availability, only_shared)`. `availability` holds the total capacity of the usable workers, and
-    counts the unusable workers by reason, such as being offline. `only_shared` is true if there are usable
-    workers but none of them is the workspace's own.
+    the number of unusable workers for each reason, such as being offline. `only_shared` is true if the job
+    can run only on workers that are shared between workspaces.
     """
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0

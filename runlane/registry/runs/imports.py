@@ -235,10 +235,10 @@ def _at_address(entry: ScanEntry) -> ScanEntry:
 def _plan_jobs(
     request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
-    """Group an imported file's records into jobs: one per host and category, such as ports or findings.
+    """Group an imported file's records into jobs, one per host and record type (such as ports or findings).
 
-    Subdomain records are grouped by target instead of by host. The first job in the returned list is special:
-    it has no records, and only reports how many records were rejected and why.
+    Subdomain records get one job per target instead. The returned list starts with an extra job that only
+    reports the number of rejected records and the reasons.
     """
     rejected = request.file.rejected
     reason = (

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The summary of what a run did not scan, and why.
+"""A summary of the hosts and services that a run failed to scan, with the reasons.
 
 The run's status alone does not reveal such gaps: a run can be `completed` without having reached any host.
 """
@@ -154,11 +154,12 @@ ORDER BY s.position
 async def get_run_outcome(
     conn: Connection, workspace_id: UUID, run_id: UUID, max_subjects: int = MAX_SUBJECTS
 ) -> RunOutcome:
-    """Report what a run did not scan: its failed, cancelled, skipped and inconclusive jobs.
+    """Report the gaps in a run's scan: its failed, cancelled, skipped and inconclusive jobs.
 
-    Jobs are grouped by step and reason. Each group has a job count and lists up to `max_subjects` hosts or
-    services. A job is ignored if a rerun has replaced it. If the run discovered a host too late to scan its
-    ports, the host is reported as skipped.
+    The jobs are grouped by step and reason. Each group has a job count and lists up to `max_subjects` hosts
+    or services. Jobs that were replaced by a rerun are left out.
+
+    Hosts that the run discovered after its port scan had started are also listed, as skipped.
 
     Raises:
         NotFound: `run.not_found`.

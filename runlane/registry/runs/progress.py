@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job counts and completion estimates for clients that poll a run every second.
 
-A poll reads only the pending, running and recently finished jobs. The counts of jobs that ended more than
-`RECENT_S` seconds ago come from a cache. The cache assumes that no transaction stays open that long;
-otherwise it could miss a job that was committed late.
+To keep polls cheap, the counts of jobs that ended more than `RECENT_S` seconds ago are cached. Only the other
+jobs are read from the database. The cache can miss a job if the transaction that ends the job takes longer
+than `RECENT_S` to commit.
 """
 
 from collections import Counter, OrderedDict
@@ -63,9 +63,9 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    `blocked_by` is the reason why the step is stalled, if it is. It matters only if too few jobs have
-    finished recently. In that case, a stalled step gets no estimate, and any other step is estimated from its
-    average rate since it started.
+    If too few jobs have finished recently, the step's average rate since its start is used instead. Pass a
+    reason in `blocked_by` if the step is stalled: the reason is then reported in place of that fallback
+    estimate.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)

@@ -258,7 +258,7 @@ _RUNS: Final = select(*query.columns(job_histories, RunSummary))
 async def list_runs(
     conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
 ) -> Page[RunSummary]:
-    """Return one page of a workspace's runs. Old runs are omitted once their jobs have been deleted."""
+    """Return one page of a workspace's runs, except old runs whose jobs have been deleted."""
     # Uses the index job_histories_list.
     return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
 

@@ -60,8 +60,8 @@ REMERGE_KEY: Final = "remerge"
 class RerunResult:
     """The ids of the run and job that a rerun produced.
 
-    If the rerun created a new run, `started` holds the request for that run. If the job was added to an
-    existing run, `started` is None.
+    If the rerun needed a new run, `started` holds the parameters with which that run was started. Otherwise
+    it is None.
     """
 
     run_id: UUID
@@ -124,14 +124,16 @@ async def rerun_job(
     follow: bool = False,
     merge_only: bool = False,
 ) -> RerunResult:
-    """Run a finished job again, as a new copy whose retry count starts at zero.
+    """Run a finished job again by creating a copy of it. The copy's retry count starts at zero.
 
-    If the job's step is still running, the copy is added to that step. If that step already has an unfinished
-    copy, that copy is returned instead. If the step has ended, a new run is created for the copy. Set
-    `follow` to make that new run also repeat the steps that depend on the job's step.
+    If the job's step is still running, the copy joins that step. If an earlier copy there is still
+    unfinished, it is returned and no new copy is made.
 
-    Set `merge_only` if the copy will scan nothing and only add a stored result to the inventory. This skips
-    the checks that apply only to scans.
+    If the job's step has ended, the copy gets a new run. With `follow`, the new run also repeats the steps
+    that depend on that step.
+
+    Set `merge_only` if the copy will not scan, but only add the job's stored result to the inventory. Checks
+    such as rate limits are then skipped.
 
     Raises:
         NotFound: `job.not_found`.
@@ -287,14 +289,14 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
     failed = require_found(await conn.fetchrow(_LOCK_FAILED_MERGE, workspace_id, job_id), "job", job_id)
     if failed["status"] != JobStatus.FAILED or failed["reason"] != "merge":
         raise Conflict(
-            f"Job '{job_id}' has no failed merge to retry. A merge adds a job's result to the inventory. "
-            "To scan again, rerun the job instead.",
+            f"Job '{job_id}' did not fail while its result was being merged into the inventory, so there is "
+            "no merge to retry. To scan again, rerun the job instead.",
             code="job.not_mergeable",
         )
     if failed["is_remerged"]:
         raise Conflict(
-            f"The merge of job '{job_id}' has already been retried. The retry is a separate job that adds "
-            "the same scan result to the inventory. Check that job instead.",
+            f"Merging the result of job '{job_id}' into the inventory has already been retried as a new job. "
+            "Check the status of the new job.",
             code="job.remerged",
         )
     # The lock stops a sweep from deleting the result before the new attempt references it.

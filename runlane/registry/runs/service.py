@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Database operations with which a run's workflow takes ownership, reloads state and ends steps and runs."""
+"""Database operations for a scan run's Temporal workflow, such as loading the run's state and ending it."""
 
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -137,13 +137,13 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 
 
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
-    """Make a workflow execution the owner of a run, start the run if it is new, and return the run's state.
+    """Put a Temporal workflow execution in control of a scan run, and return the run's state.
 
-    From then on, only `owner` can send the run's jobs to workers. This call is safe to repeat, but only
-    before `owner` sends its first job.
+    Afterwards, only `owner` can send the run's jobs to workers. A new run is also marked as running. This
+    call is safe to repeat until `owner` sends its first job.
 
-    A previous owner may have left work behind. Jobs that no worker has claimed are queued again. Batches with
-    running jobs are listed in the result's `orphans`.
+    If the run had another owner, its unclaimed jobs are queued again. The result's `orphans` field lists the
+    previous owner's job batches that are still running.
 
     Raises:
         NotFound: `run.not_found`.
@@ -173,9 +173,9 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
 
 
 async def mark_running(conn: Connection, run_id: UUID) -> bool:
-    """Mark a newly accepted run as running and emit its `started` events.
+    """Change a run's status from accepted to running, and emit its `started` events.
 
-    Return False if the run is in any other status.
+    Returns False, and changes nothing, if the run's status is not accepted.
     """
     statement = (
         update(job_histories)
@@ -189,12 +189,12 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Return a run's current state to its workflow.
+    """Reload a scan run's state for its workflow, which has been signalled that the run changed.
 
-    A signal tells the workflow when to reload this state. This call marks that signal as handled.
+    This also marks the signal as handled.
 
-    The workflow should stop waiting for the job batches in the result's `orphans`. Each of these batches has
-    either lost its worker or has no unfinished jobs left.
+    The result's `orphans` field lists the job batches that the workflow should stop waiting for. Each of them
+    has lost its worker or has no unfinished jobs left.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)

@@ -20,10 +20,12 @@ _CLOSE: Final = (
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Record that a large step needs `count` shards, the child workflows that send its jobs to workers.
+    """Ensure that the database lists `count` unfinished shards for a large step. Idempotent.
 
-    Returns the sequence numbers of the step's unfinished child workflows, or an empty list if the run has
-    ended. This only writes rows; the caller starts the workflows that are not running yet. Idempotent.
+    A shard is a child workflow that sends some of the step's jobs to workers. This function only writes rows;
+    the caller starts the workflows.
+
+    Returns the sequence numbers of the unfinished shards, or an empty list if the run has ended.
     """
     runs, shards = job_histories.c, run_shards.c
     open_run = select(runs.workspace_id).where(runs.id == run_id, runs.closed_at.is_(None))

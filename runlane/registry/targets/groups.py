@@ -1,7 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Target groups: named sets of scan targets, for use in runs, schedules and no-scan periods.
 
-A target is in a group if it was added explicitly, or if the group has tags and the target has all of them.
+A target is in a group if it was added explicitly. A group can also list tags, and then includes every target
+that has all of those tags.
 
 An unknown group id raises `group.not_found`, except in functions that return a page of results.
 """
@@ -78,8 +79,9 @@ class GroupRow:
 class GroupWithCounts(GroupRow):
     """A target group with its size.
 
-    `members` counts the targets that were added explicitly, and `targets` also includes those that match the
-    group's tags. `changed` counts the members that the request added or removed.
+    `members` counts the targets that were added explicitly. `targets` counts all targets in the group,
+    including those that match its tags. After a request to add or remove members, `changed` is the number
+    added or removed.
     """
 
     members: int
@@ -259,7 +261,7 @@ async def _save_next_version(conn: Connection, group: GroupRow, **values: object
 async def _normalize_members(
     conn: Connection, workspace_id: UUID, members: MemberSelection
 ) -> MemberSelection:
-    """Normalize the domains and addresses that select a group's members, leaving invalid ones unchanged."""
+    """Return a copy of `members` with its domains and addresses normalized. Invalid values are kept as is."""
     if not (members.targets or members.values or members.tags):
         detail = "No members were selected. Set `targets`, `values` or `tags`."
         raise Invalid(detail, code="group.no_member", fields={"targets": detail})

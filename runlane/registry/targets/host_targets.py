@@ -33,10 +33,10 @@ async def find_host_targets(
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
-    """Reduce `hosts` to a set of domains and address ranges that covers them all.
+    """Choose the scan targets to create for `hosts`, leaving out hosts that another target would contain.
 
-    Each host is replaced by the broadest domain or range that contains it. Only the entries of `hosts` and
-    `domains` are candidates. For example, `a.example.com` and `example.com` reduce to just `example.com`.
+    For example, the hosts `a.example.com` and `example.com` need only the target `example.com`. An entry of
+    `domains` is chosen instead of the hosts that it contains, even if it is not in `hosts` itself.
     """
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}

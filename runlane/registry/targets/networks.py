@@ -58,10 +58,10 @@ class NetworkRow:
 
 @dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """The address ranges (CIDRs) that targets are allowed to use.
+    """The IP address ranges (CIDRs) in which a scan target may be created.
 
-    For an internal network, these are the network's ranges. If `network_id` is None, they are the non-public
-    ranges that the workspace may scan, and public addresses are allowed too.
+    If `network_id` is set, only `cidrs`, the ranges of that internal network, are allowed. If it is None, all
+    public addresses are allowed, and `cidrs` lists the non-public ranges that the workspace may also scan.
     """
 
     network_id: UUID | None
@@ -157,10 +157,11 @@ async def update_network(
 async def delete_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, audit: AuditContext
 ) -> NetworkRow:
-    """Delete an internal network, keeping the inventory that was found in it.
+    """Delete an internal network. The hosts and services that were found in it stay in the inventory.
 
     Raises:
-        Conflict: `network.in_use`, if a target, worker, active key or rule is restricted to the network.
+        Conflict: `network.in_use` if a target, worker, active API key, rate limit, scan exclusion or blackout
+            window refers to the network.
     """
     network = await get_network(conn, workspace_id, network_id, lock=True)
     if references := await query.fetch_values(conn, _REFERENCES, workspace_id, network_id):

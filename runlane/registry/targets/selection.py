@@ -29,11 +29,12 @@ class TargetSelection:
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """A SQL subquery that yields a `target_id` for each selected target, for embedding in another statement.
+    """A SQL subquery that selects scan targets, with its parameter values. It yields a `target_id` column.
 
-    The enclosing statement must bind `$1` to the workspace id, and `$3` onwards to `values`. It may use `$2`
-    for a value of its own, such as a run id. If `cte` is set, the statement must begin with
-    `WITH dequeued AS (<cte>)`.
+    The statement that embeds `query` must bind `$1` to the workspace id, and `$3`, `$4`, ... to `values`. The
+    subquery does not use `$2`, so that parameter is free for the statement's own use.
+
+    If `cte` is set, the subquery depends on it, and the statement must begin with `WITH dequeued AS (<cte>)`.
     """
 
     query: str

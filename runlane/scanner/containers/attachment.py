@@ -58,7 +58,8 @@ class RawSocket(Protocol):
 class ContainerStreams:
     """A connection to a container's stdin, stdout and stderr.
 
-    It allows one read and one write at a time, each of which blocks one thread of the executor `pool`.
+    Reads and writes block, so they run in the thread pool `pool`. At most one read and one write may be in
+    progress at a time.
     """
 
     def __init__(self, sdk_socket: RawSocket, pool: Executor) -> None:

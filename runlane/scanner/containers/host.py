@@ -133,8 +133,8 @@ class ContainerHost:
                 continue
             if not image.has_digest(manifest.digest):
                 raise Refused(
-                    f"The image stored as {reference} has a different digest than the connector's manifest "
-                    "specifies. Pull or build the correct image."
+                    f"The local image {reference} does not match the digest in the connector's manifest. "
+                    "Pull or build the correct image."
                 )
             if image.has_volumes:
                 raise Refused(

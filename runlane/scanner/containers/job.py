@@ -53,15 +53,13 @@ class ContainerRunner:
         return nullcontext(_WORK_DIR)
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
-        """Prepare to run a job in a container, without starting it.
-
-        The `timeout_s` argument is ignored in favor of `self.timeout_s`.
-        """
+        """Prepare to run a job in a container, without starting it."""
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
             names.CONTAINER_ATTEMPT: str(job.attempt),
         }
+        # `self.timeout_s` takes the place of the `timeout_s` argument.
         return ContainerExecution(
             self.host, self.manifest, self.timeout_s, {**self.host.labels, **job_labels}
         )
@@ -113,7 +111,7 @@ class ContainerExecution:
     ) -> None:
         """Create, run and remove the container.
 
-        The result is set on the future `ended` before the container is removed.
+        The result is delivered through the future `ended`, so the caller need not wait for the removal.
         """
         try:
             image_id = await self._host.resolve_image(self._manifest)

@@ -36,11 +36,10 @@ class WatchdogHandle:
 
 @asynccontextmanager
 async def run_watchdog(engine_url: str, incarnation: str) -> AsyncIterator[WatchdogHandle]:
-    """Start the watchdog, a process that removes this worker's containers.
+    """Run the watchdog, a process that removes this worker's containers even if the worker is killed.
 
-    The watchdog removes them when the `async with` block ends or the worker is killed.
-
-    Set `is_all_clear` on the yielded handle if the containers have already been removed.
+    The watchdog also removes them when the `async with` block ends. To skip that, set `is_all_clear` on the
+    yielded handle once no containers are left.
     """
     handle = WatchdogHandle()
     process = await asyncio.create_subprocess_exec(

@@ -33,7 +33,7 @@ def required_programs(toolset: str) -> tuple[Program, ...]:
 
 
 def option_schema(tool_id: str) -> Schema:
-    """Return the options of a built-in scan tool, apart from those that all tools accept."""
+    """Return a built-in scan tool's own options. Options common to all tools are not included."""
     return ADAPTERS[tool_id].schema if tool_id in ADAPTERS else PROBE_OPTIONS[tool_id]
 
 

@@ -207,7 +207,7 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
     except (MalformedRecord, MalformedHost) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
-        raise BadTarget(f"The job scans host {host}, but its target.url points to another host, {url.host}.")
+        raise BadTarget(f"The URL in the job's target must have the host {host}, not {url.host}.")
     return ToolJob(
         job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls, names
     )
@@ -235,5 +235,5 @@ def _parse_address(value: object, host: str) -> str | None:
     if value is None:
         return host if parse_address(host) is not None else None
     if not isinstance(value, str) or parse_address(value) is None:
-        raise BadTarget(f"target.address must be an IP address, not {value!r:.100}.")
+        raise BadTarget(f"The 'address' field of the job's target must be an IP address, not {value!r:.100}.")
     return normalize_host(value)

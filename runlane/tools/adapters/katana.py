@@ -47,7 +47,7 @@ _SOURCES: Final[Mapping[str, str]] = {
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
     """Build the katana command, with one URL per line on standard input.
 
-    The crawl stays on the given services.
+    katana follows only links with the same scheme, host and port as one of these URLs.
     """
     config_args, files = header_files(options, "headers", context)
     # The patterns go in files, because katana splits arguments at commas.

@@ -146,8 +146,8 @@ class _NucleiReader:
     def conclude(self, result: ProcessResult) -> ToolOutcome:
         """Return the job's outcome after nuclei has exited.
 
-        If requests failed, the outcome lists their templates and URLs as inconclusive. Known vulnerabilities
-        of those templates and URLs are then not marked as fixed, because they were not checked.
+        The outcome lists the templates and URLs whose requests failed. This stops the server from marking a
+        known vulnerability as fixed when nuclei merely failed to check it.
         """
         if "no templates provided" in result.stderr:
             return ToolOutcome(
@@ -265,7 +265,9 @@ def _locate(fields: Fields, matched_at: str | None, default_host: str | None) ->
         parts = urlsplit(authority if "://" in authority else f"//{authority}")
         port = parts.port or integer_or_none(fields, "port") or DEFAULT_PORTS.get(parts.scheme)
     except ValueError as error:
-        raise MalformedRecord(f"Location {text[:80]!r} is not a URL, host or host:port.") from error
+        raise MalformedRecord(
+            f"The finding's location {text[:80]!r} is not a URL, host or host:port."
+        ) from error
     return {"host": parts.hostname, "port": None if kind in {"dns", "whois"} else port}
 
 

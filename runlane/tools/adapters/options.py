@@ -90,7 +90,7 @@ class BadOption(ValueError):
 
 
 def strict(annotation: Any) -> OptionType:
-    """Return the pydantic type of a tool option that must match `annotation` without coercion."""
+    """Return a pydantic validator that accepts only values of the type `annotation`, without coercion."""
     return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=False))
 
 
@@ -176,7 +176,7 @@ class ToolOptions:
     """Whether the worker is bound to an internal network and may contact only `allow`."""
 
     def rate(self, name: str, default: int) -> int:
-        """Return the per-second rate in the option `name`, capped at the job's rate limit if there is one."""
+        """Return the value of the option `name`, a rate per second, capped at the job's rate limit if any."""
         configured = self.integer(name, default)
         return configured if self.rate_per_s is None else min(configured, self.rate_per_s)
 

@@ -27,11 +27,12 @@ def program(name: str) -> Program:
 def header_files(
     options: ToolOptions, flag: str, context: ToolContext
 ) -> tuple[tuple[str, ...], dict[str, bytes]]:
-    """Return `(arguments, files)` that pass the user's custom HTTP headers to a scan program.
+    """Build a configuration file that passes the user's custom HTTP headers to a scan program.
 
-    Headers can contain credentials, and other users on the host can see command lines. The headers are
-    therefore written to a private configuration file. `flag` is the name of the program's setting for headers
-    in that file.
+    A file is used because headers can contain credentials, and command lines are visible to other users.
+    `flag` is the key under which the program expects the headers in the file.
+
+    Returns the command-line arguments that load the file, and a mapping from its name to its content.
     """
     # The programs expect YAML, of which JSON is a subset.
     headers = options.headers("headers")

@@ -68,7 +68,7 @@ class Output(StrEnum):
 
 
 class Limits(StrictModel):
-    """Resource limits per container, and the size and concurrency of a batch."""
+    """A containerized tool's limits: resources per container, and total and concurrent jobs per batch."""
 
     memory_mb: int = Field(default=256, ge=8, le=65_536, description="Memory limit. Swap is disabled.")
     cpus: float = Field(default=1.0, ge=0.05, le=64)
@@ -149,7 +149,7 @@ class Manifest(StrictModel):
         if network == "host":
             raise ValueError(
                 "Network 'host' is not allowed, because the container could reach services on the worker's "
-                "machine; use 'targets' instead"
+                "machine; set 'network' to 'targets' instead"
             )
         return network
 
@@ -171,8 +171,8 @@ class Manifest(StrictModel):
             or "ports" not in info.data.get("options", ["ports"])
         ):
             raise ValueError(
-                "A connector whose output is nmap XML must have category 'ports_scanner', network "
-                "'targets' and an option named 'ports'"
+                "If 'output' is 'nmap-xml', set 'category' to 'ports_scanner', set 'network' to 'targets', "
+                "and declare an option named 'ports'"
             )
         return output
 
@@ -192,11 +192,11 @@ class Manifest(StrictModel):
         )
 
     def option_schema(self) -> Schema:
-        """Return the options that a step may set for this tool, apart from those that all tools accept."""
+        """Return this tool's own options and their types. Options common to all tools are not included."""
         return {name: option_type(option) for name, option in self.options.items()}
 
     def adapter(self) -> Adapter:
-        """Return the command builder and output parser that run this tool in one container per job."""
+        """Return the `Adapter` that builds this tool's command line and parses its output."""
         return Adapter(
             programs=(),
             schema=self.option_schema(),

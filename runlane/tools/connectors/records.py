@@ -94,7 +94,10 @@ class RecordReader:
 
 
 def _read_coverage(coverage: object) -> Mapping[str, object] | None:
-    """Sanitize a connector's report of what it scanned. Return None if the report is invalid or too large."""
+    """Sanitize a connector's `coverage` value, which describes the extent of its scan, such as the ports.
+
+    Returns None if the value is invalid or too large.
+    """
     if not isinstance(coverage, dict):
         return None
     cleaned = _sanitize(coverage)
