@@ -197,9 +197,9 @@ class Dispatcher:
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
-        """Cancel and forget all batches of jobs without recording their results.
+        """Cancel and forget all batches of scan jobs without recording their results.
 
-        Their jobs are recovered the next time the workflow loads its run (the `load_run` activity).
+        The jobs are recovered when the workflow next reloads the scan run from the database.
         """
         for running in self._running.values():
             _cancel_and_detach(running)
@@ -207,9 +207,9 @@ class Dispatcher:
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Store the results of each job batch when it ends. One activity can store those of several batches.
+        """Store the results of job batches as they end. This background task runs until the workflow ends.
 
-        Runs as a background task until the workflow ends.
+        Batches that end at about the same time are stored by a single activity.
         """
         while True:
             await workflow.wait_condition(lambda: bool(self._ended))
@@ -289,15 +289,15 @@ class Dispatcher:
 
 
 def _cancel_and_detach(running: RunningBatch) -> None:
-    """Cancel a batch's activity and retrieve its exception, which asyncio would otherwise log."""
+    """Cancel a job batch's activity, and keep asyncio from logging its exception as never retrieved."""
     running.handle.cancel()
     running.handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
-    """Return how the activity for a batch of jobs ended: for example normally, cancelled or worker lost.
+    """Return how the activity for a batch of scan jobs ended, such as by cancellation or a lost worker.
 
-    The ending later determines what happens to any job in the batch that has no result.
+    This later determines how the batch's unfinished jobs are handled.
     """
     if handle.cancelled():
         return BatchEnding.CANCELLED

@@ -150,9 +150,9 @@ class RunWorkflow:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
     async def _admit(self) -> None:
-        """Create the missing jobs of the scan's running steps.
+        """Create the jobs of each running scan step, unless they already exist.
 
-        For each step, this waits until a first group of jobs exists. A background activity creates the rest.
+        This waits only for each step's first chunk of jobs. A background activity creates the rest.
         """
         for step_id in self._running():
             step = self._steps[step_id]

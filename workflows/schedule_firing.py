@@ -69,7 +69,10 @@ class ScheduleFiringWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Signal that the earlier run ended or the schedule changed, so that the workflow decides again."""
+        """Signal the workflow to check again whether its scheduled scan can start.
+
+        This is sent when the schedule changes, or when the scan run that the workflow is waiting for ends.
+        """
         self._nudged = True
 
 

@@ -1,8 +1,10 @@
 """Copying of scan schedules from the database to Temporal.
 
-At each scheduled time, Temporal only starts a small workflow. `runlane.registry.automation.firings` then
-decides whether to start or skip the scan, so that Runlane can also record skipped scans. Calls are
-idempotent, and raise `RPCError` if Temporal is unavailable.
+At each scheduled time, Temporal starts a workflow that decides whether to run or skip the scan (see
+`runlane.registry.automation.firings`). Runlane makes this decision itself so that it can record skipped
+scans.
+
+The functions that call Temporal are idempotent, and raise `RPCError` if it is unavailable.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
-"""Workflow starters, which define each workflow's id, start policies and search attributes.
+"""Functions that start Runlane's workflows, each with its workflow id, policies and search attributes.
 
-All of them are safe to repeat, and raise `RPCError` if Temporal is unavailable or rejects the request.
+They are safe to repeat, and raise `RPCError` if Temporal is unavailable or rejects the request.
 """
 
 from dataclasses import dataclass

@@ -40,7 +40,7 @@ class SweepInput:
 
 @dataclass
 class PartReport:
-    """The row counts of one maintenance task, and the error that stopped it, if any."""
+    """How many rows one maintenance task examined and changed, and the error that stopped it, if any."""
 
     examined: int = 0
     changed: int = 0

@@ -30,7 +30,7 @@ def read_headers(value: object) -> dict[str, str]:
         return {}
     if not isinstance(value, Mapping) or len(value) > MAX_HEADERS:
         raise MalformedHeaders(
-            f"Use an object of HTTP header names and their values, with at most {MAX_HEADERS} entries"
+            f"HTTP headers must be an object that maps names to values, with at most {MAX_HEADERS} entries"
         )
     for name, text in value.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name) or name.lower() in _RESERVED:

@@ -43,7 +43,9 @@ def read_excluded_paths(value: object) -> tuple[str, ...]:
     if value is None:
         return ()
     if not isinstance(value, list) or len(value) > MAX_EXCLUDED_PATHS:
-        raise ValueError(f"Use a list of at most {MAX_EXCLUDED_PATHS} paths, such as /admin/ or *.pdf")
+        raise ValueError(
+            f"Use a list of at most {MAX_EXCLUDED_PATHS} URL paths to exclude, such as /admin/ or *.pdf"
+        )
     for glob in value:
         if not isinstance(glob, str) or not _GLOB.fullmatch(glob):
             raise ValueError(f"Path {glob!r:.100} must start with / or * and have at most 200 characters")

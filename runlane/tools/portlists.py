@@ -19,7 +19,7 @@ DEFAULT_PORTS: Final = (
 """Ports of common services and of those often exposed by mistake."""
 
 PRINTER_PORTS: Final = range(9100, 9108)
-"""Raw printing ports. A printer prints whatever it receives there, so scans only connect."""
+"""Raw printing ports. Scans only connect to them, because a printer would print any data sent there."""
 
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
@@ -41,7 +41,7 @@ def parse_ranges(value: object) -> Ranges:
     """Parse a number, `"1-1024,8080"` or a list of numbers and ranges, or raise `MalformedPorts`."""
     parts = str(value).split(",") if isinstance(value, str | int) else value
     if not isinstance(parts, list) or not parts or len(parts) > MAX_PORT:
-        raise MalformedPorts("Use ports and ranges, such as 1-1024,8080")
+        raise MalformedPorts("Specify a list of ports or port ranges, such as 1-1024,8080")
     joined: list[tuple[int, int]] = []
     for low, high in sorted(map(_parse_part, parts)):
         if joined and low <= joined[-1][1] + 1:

@@ -105,7 +105,7 @@ class Fields:
         return value
 
     def excerpt(self, name: str, limit: int) -> str | None:
-        """Return an optional string, truncated to `limit` characters. An empty string becomes None."""
+        """Return the string field `name`, cut to `limit` characters, or None if it is missing or empty."""
         value = self.values.get(name)
         if value is None or value == "":
             return None
@@ -142,13 +142,16 @@ class Fields:
         return value
 
     def texts(self, name: str, limit: int, count: int) -> tuple[str, ...]:
-        """Return the first `count` strings of an optional list, each truncated to `limit` characters."""
+        """Return the first `count` strings of the list field `name`, each truncated to `limit` characters.
+
+        The result is empty if the field is missing.
+        """
         if self.values.get(name) is None:
             return ()
         return tuple([item[:limit] for item in self._items(name, count, str, "strings")])
 
     def objects(self, name: str, count: int) -> list["Fields"]:
-        """Return the first `count` objects of an optional list."""
+        """Return the first `count` JSON objects of the list field `name`, or `[]` if it is missing."""
         return [Fields(item) for item in self._items(name, count, dict, "objects")]
 
     def _items(self, name: str, count: int, item_type: type, label: str) -> list[Any]:
@@ -160,7 +163,7 @@ class Fields:
         return items[:count]
 
     def child(self, name: str) -> "Fields | None":
-        """Return an optional nested object."""
+        """Return the JSON object in the field `name`, or None if the field is missing."""
         value = self.values.get(name)
         if value is None:
             return None
@@ -312,7 +315,7 @@ class Redirect:
 
 @dataclass(frozen=True, slots=True)
 class Technology:
-    """Software identified from a response."""
+    """Software that a web service runs, as detected from its HTTP response."""
 
     name: str
     version: str | None

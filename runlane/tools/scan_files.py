@@ -90,10 +90,10 @@ class ScanFile:
 
     @contextmanager
     def reading(self, line: int) -> Iterator[None]:
-        """Wrap the parsing of the record at `line` of a scan file, so that a bad record is only skipped.
+        """Skip the record at `line` of a scan file if the `with` block that parses it finds it invalid.
 
-        If the `with` block raises `MalformedRecord`, the error is suppressed and counted in `rejected`.
-        Raises `TooLarge` once the file exceeds `MAX_RECORDS` records.
+        The block's `MalformedRecord` error is suppressed and counted in `rejected`. Raises `TooLarge` once
+        the file exceeds `MAX_RECORDS` records.
         """
         self._read += 1
         if self._read > MAX_RECORDS:
@@ -213,8 +213,8 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
         case ScanFormat.NUCLEI:
             if (record := nuclei.read_finding(fields)) is None:
                 raise MalformedRecord(
-                    "The record is not a finding: it reports nuclei statistics or a template that did not "
-                    "match."
+                    "The nuclei record is not a finding. It contains either scan statistics or the result "
+                    "of a check that found nothing."
                 )
             host = parse_finding_record(record).host
             file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))

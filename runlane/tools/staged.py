@@ -13,7 +13,7 @@ _WHITESPACE: Final = b" \t\r"
 
 
 class TooManyBytes(ValueError):
-    """An error raised when one job's part of a result file exceeds the size limit."""
+    """An error raised when a scan job's result exceeds the size limit."""
 
 
 def filter_lines(body: bytes, prefix: bytes, max_bytes: int) -> bytes:

@@ -39,7 +39,10 @@ def estimate_packets(tool_id: str, config: Mapping[str, object]) -> int | None:
 
 
 def required_rate(tool_id: str, config: Mapping[str, object]) -> int:
-    """Return the packets per second that a job needs to finish in time, or 1 if that is unknown."""
+    """Return the packets per second that a port scan job must send to finish before its timeout.
+
+    Returns 1 if the number of packets cannot be estimated.
+    """
     packets = estimate_packets(tool_id, config)
     return (
         1 if packets is None else max(1, -(-packets // int(_SEND_FRACTION * job_timeout_s(tool_id, config))))
@@ -55,8 +58,8 @@ def job_timeout_s(tool_id: str, config: Mapping[str, object]) -> float:
 
 
 def runs_sequentially(tool_id: str) -> bool:
-    """Return whether a scan tool runs rate-limited jobs one after another instead of in parallel.
+    """Return whether a scan tool works through a batch of jobs one by one when a rate limit applies.
 
-    Such jobs must be sent to a worker one at a time, because a batch of several would time out.
+    Under a rate limit, such a tool must get only one job per batch, because a larger batch would time out.
     """
     return tool_id in TOOLS and TOOLS[tool_id].process_mode is ProcessMode.PER_BATCH

@@ -129,7 +129,7 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
-    """Tell the work items that depend on the `done` items that these dependencies have finished.
+    """Unblock the work items that were waiting for the items in `done` to finish.
 
     An item becomes runnable once it has no unfinished dependency left. Idle workers are then notified.
     """
@@ -152,7 +152,7 @@ async def enqueue_follow_ups(
 ) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
     """Enqueue the new work items that successful handlers requested (follow-ups).
 
-    The result maps each handler's own item to the items that were enqueued for it.
+    Returns the new items, keyed by the lease of the item that requested them.
     """
     enqueued: dict[ClaimRef, tuple[EnqueueResult, ...]] = {}
     for chunk in _chunk_reports(reports):
@@ -166,9 +166,9 @@ async def enqueue_follow_ups(
 
 
 def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSuccess]]:
-    """Group the success reports that request new work items, so that each group can be enqueued at once.
+    """Group successful attempts, so that one call can enqueue all the new work items that a group requested.
 
-    A group belongs to one workspace and requests at most `MAX_ITEMS` items.
+    The attempts in a group belong to one workspace and request at most `MAX_ITEMS` items in total.
     """
     chunk: list[AttemptSuccess] = []
     capacity = MAX_ITEMS
@@ -187,11 +187,11 @@ def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSu
 
 
 def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
-    """Return a copy of a new work item, adjusted for being enqueued as part of a longer list.
+    """Copy a new work item, adding `offset` to the list indexes that identify its dependencies.
 
-    `item.after` can name dependencies by list index, so `offset` is added to each index. For example, with 10
-    items put in front, index 2 becomes 12. `parent`, the item whose handler requested this one, is recorded
-    in the copy's `provenance`.
+    This is needed when several lists of new items are joined. For example, if 10 items are put in front, a
+    dependency on index 2 becomes one on index 12. The copy also records `parent`, the item whose handler
+    requested it.
     """
     after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
@@ -226,10 +226,10 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Explain why workers' success or failure reports were rejected. Return a reason per lease in `refs`.
+    """Return, for each lease in `refs`, why a worker could not record its work item as done or failed.
 
-    For example, the item was cancelled or another worker claimed it. The reason is None if the same attempt
-    has already completed the item.
+    For example, the item was cancelled or another worker claimed it. The reason is None if the item has
+    already been completed under that lease.
     """
     if not refs:
         return {}

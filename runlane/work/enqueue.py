@@ -39,9 +39,9 @@ class EnqueuePlan:
     hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
-        """Return the id of the dependency `dep`, which is either an id or an index into the batch.
+        """Return a dependency's work item id. `dep` is either that id or an index into the items to enqueue.
 
-        `ids` maps the batch's indexes to work item ids.
+        `ids` maps such indexes to work item ids.
         """
         return ids[self.first_index[dep]] if isinstance(dep, int) else dep
 
@@ -111,11 +111,10 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Return a name for a work item's dependency that stays the same if the enqueue request is repeated.
+    """Return a string that identifies `dep`, a dependency of `items[index]`, even in a repeated request.
 
-    `items[index]` depends on `dep`. If `dep` is the id of a stored item, that id is the name. Otherwise,
-    `dep` is an index into `items`, and the name is the idempotency key of `items[dep]`. If that item has no
-    key, the name is the offset `dep - index`.
+    A dependency that is already stored is identified by its id. One that is in `items` has no id yet. It is
+    identified by its idempotency key or, if it has none, by its position relative to `index`.
     """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 

@@ -46,15 +46,15 @@ class CommitContext:
         after: Sequence[FollowUp | UUID] = (),
         options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
-        """Enqueue another work item in this transaction."""
+        """Enqueue a new work item in the transaction that completes the current item."""
         return self.effects.follow_up(kind, payload, after, options)
 
 
 class WorkerFunctions:
     """A registry of the functions that a queue worker runs on behalf of work item handlers.
 
-    A handler runs a function immediately with `context.call`. With `context.commit`, it requests a database
-    write (a writer), which runs when the work item completes.
+    There are two sorts. A function requested with `context.call` runs immediately. A database write (a
+    writer) requested with `context.commit` runs when the work item completes.
     """
 
     def __init__(self) -> None:

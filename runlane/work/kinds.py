@@ -19,10 +19,10 @@ MAX_PREFETCH: Final = 256
 
 
 def eligible_lanes(lane: str) -> list[str]:
-    """Return the classes of work item (lanes) that may run in a worker's slots for `lane`.
+    """Return the classes of work item (lanes) that one group of worker slots can run.
 
-    `general` slots accept both `general` and `extraction` items. `extraction` slots accept only `extraction`
-    items.
+    If `lane` is `general`, the slots run both `general` and `extraction` items. If it is `extraction`, they
+    run only `extraction` items, which extract facts from documents.
     """
     return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 
@@ -35,7 +35,7 @@ class AttemptLimits:
     timeout: timedelta = ITEM_TIMEOUT
 
     def for_kind(self, kind: AnyKind) -> "AttemptLimits":
-        """Return the limits for a kind of work item. The kind's own limits take precedence over these."""
+        """Return the limits for a kind of work item, using this object's values where the kind sets none."""
         return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout)
 
 

@@ -107,9 +107,10 @@ async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[Cl
 
 
 async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID]:
-    """Make items runnable again without counting a failure. Return the ids of those that were released.
+    """Give up the leases on work items, so that they can be claimed again. No failure is counted.
 
-    The worker can still complete a released item until it is claimed again.
+    Returns the ids of the released items. The worker can still complete a released item until it is claimed
+    again.
     """
     rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
     await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])

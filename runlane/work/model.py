@@ -211,7 +211,7 @@ class ItemSelector:
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build a work item to enqueue from its kind and payload. The kind supplies its scheduling settings."""
+    """Build a work item to enqueue. Its priority and class (lane) are taken from `kind`."""
     return NewItem(
         kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
     )
@@ -246,7 +246,8 @@ def clean_error(error: str) -> str:
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
     """Prepare a handler's usage counters, such as `{"tokens": 812}`, for storage.
 
-    Values that are not finite or are too large are dropped. Names and the number of counters are limited.
+    Long names are truncated. Counters beyond the first `MAX_USAGE_COUNTERS` are dropped, as are those whose
+    value is NaN or too large.
     """
     return {
         str(sanitize_json(str(name)))[:_MAX_USAGE_NAME_LENGTH]: amount

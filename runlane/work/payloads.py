@@ -100,10 +100,10 @@ class ClaimSet(Payload):
 
 
 class ResolvedSlot(Payload):
-    """The payload of a work item that stores the decision on which statement about a fact is correct.
+    """The payload of a work item that records how a conflict in the knowledge base was resolved.
 
-    `slot_id` identifies the fact, and `claim_ids` the statements that were compared. The decision is not
-    applied if the fact's statements have changed since then.
+    A conflict is a set of statements (`claim_ids`) that disagree about one fact (`slot_id`). The resolution
+    is ignored if the statements about that fact have changed in the meantime.
     """
 
     slot_id: Ref
@@ -112,7 +112,7 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """A work item's payload that lists the knowledge base facts (slots) whose values must be recomputed."""
+    """The payload of a work item that recomputes the values of the knowledge base facts in `slot_ids`."""
 
     slot_ids: Refs
 
@@ -133,8 +133,8 @@ class ReprocessJob(Payload):
 class WikiGrant(Payload):
     """The payload of a work item that updates the knowledge base's wiki articles.
 
-    `grant_id` is the id that was generated when the wiki was enabled. The update is rejected if the wiki has
-    been disabled since then.
+    Enabling the wiki generates a `grant_id`. If the wiki is later disabled, updates with that id are
+    rejected.
     """
 
     grant_id: Ref

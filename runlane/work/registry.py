@@ -1,7 +1,8 @@
 """The known kinds of work item, and validation of their payloads.
 
-Built-in kinds are defined in code. A queue worker stores its application's kinds in `work_kinds`, so the API
-accepts them without importing the application, even while no worker is running.
+Built-in kinds are defined in Runlane's code. A user's application can define more, and the queue worker that
+loads it stores them in the `work_kinds` table. The API reads that table, so it can accept such items without
+importing the application, even while no worker is running.
 """
 
 import json

@@ -1,11 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Periodic work queue maintenance: raising the priority of waiting items (aging), and archiving old ones.
 
-Aging updates the stored priority of items that have waited long, so it adds no cost to claiming. All items
+Aging writes the higher priority to the item's row, so the claim query does not have to compute it. All items
 can rise to the same maximum priority, so a low-priority item eventually catches up with those ahead of it.
 
-Archiving moves an ended item's details and attempts out of the active tables. The item's row, idempotency key
-and dependency links stay, so a failed item still blocks its dependents. A manual retry restores everything.
+Archiving moves a finished item's details and attempts out of the active tables. The item's row, idempotency
+key and dependency links stay, so a failed item still blocks its dependents. Retrying an archived item moves
+its data back.
 """
 
 from collections.abc import Sequence

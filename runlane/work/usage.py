@@ -33,7 +33,7 @@ WHERE d.workspace_id = i.workspace_id AND d.item_id = i.id
 
 
 async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> None:
-    """Store what each work item attempt has consumed, such as language model tokens. Idempotent.
+    """Store the resource usage of work item attempts, such as language model tokens. Idempotent.
 
     The usage is stored even if the worker has lost the item's lease.
     """
@@ -43,7 +43,7 @@ async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> No
 
 
 async def sum_usage(conn: Connection, attempts: Sequence[Record]) -> None:
-    """Recompute the total usage counters, such as tokens, of the work items that these attempts belong to.
+    """Recompute the total resource usage, such as tokens, of each work item that has a row in `attempts`.
 
     Attempts without usage are ignored. The caller must have locked the items.
     """

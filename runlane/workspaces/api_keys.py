@@ -166,8 +166,8 @@ class Principal:
     def grantable_scopes(self) -> list[str]:
         """The permissions (scopes) that the caller may give to an API key or a member.
 
-        Callers may grant only permissions that they hold. The exception is `worker:join`, which requires
-        `workers:write` instead.
+        Callers may grant only permissions that they hold, with one exception: to grant `worker:join`, the
+        caller must hold `workers:write`.
         """
         held = [s for s in Scope if self.has(Scope.WORKERS_WRITE if s is Scope.WORKER_JOIN else s)]
         return [*self.scopes & {ALL_SCOPES}, *held]

@@ -74,8 +74,8 @@ async def create_link(
 ) -> str:
     """Return a one-time URL under `base_url` that signs the member in. It expires after `lifetime`.
 
-    If the member gains a permission outside `max_scopes`, the link and any session started from it stop
-    working. Otherwise, whoever created the link could use it to gain that permission too.
+    `max_scopes` keeps the link's creator from gaining permissions by signing in as the member. The link, and
+    any session started from it, works only while all the member's permissions are in that list.
     """
     token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"

@@ -42,16 +42,19 @@ _CONFIG: Final = ConfigDict(
 
 
 def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) -> str:
-    """Return `value` as JSON text. It may have any type that pydantic can serialize.
+    """Convert any value that pydantic can serialize to JSON text.
 
-    Raises `InvalidInput` (code `work.<subject>`) if it cannot be serialized or exceeds `max_bytes`.
+    Raises `InvalidInput` if that fails or the text exceeds `max_bytes`. `subject` names the value in the
+    error: for example, `payload` gives the error code `work.payload`.
     """
     try:
         plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
         text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         size = len(text.encode())
     except ValueError as error:
-        raise InvalidInput(f"The {subject} is not valid JSON: {error}", code=f"work.{subject}") from None
+        raise InvalidInput(
+            f"The {subject} cannot be converted to JSON: {error}", code=f"work.{subject}"
+        ) from None
     if size > max_bytes:
         detail = f"The {subject} has {size} bytes; the limit is {max_bytes}. Pass a reference to the data."
         raise InvalidInput(detail, code=f"work.{subject}")
@@ -149,7 +152,7 @@ class FollowUp:
 
 @dataclass(slots=True)
 class AttemptEffects:
-    """A buffer for what one run of a handler produces: usage counters, new work items, writes and events.
+    """A buffer for the usage counters, new work items, database writes and events of one handler run.
 
     The arguments of database writes and the data of events are held as JSON text.
     """
@@ -217,7 +220,11 @@ class AttemptEffects:
         return follow_up
 
     def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
-        """Buffer a database write until the attempt succeeds, or raise `InvalidInput` (`work.write`)."""
+        """Buffer a database write, which is made only if the handler succeeds.
+
+        Raises:
+            InvalidInput: The arguments have the wrong form, or the writes exceed a limit (`work.write`).
+        """
         if isinstance(writer, Statement) and not isinstance(args, list | tuple):
             detail = f"Pass a statement's arguments as a list or tuple, not a {type(args).__name__}."
             raise InvalidInput(detail, code="work.write")
@@ -230,7 +237,10 @@ class AttemptEffects:
         self.writes.append((writer.name, text))
 
     def emit(self, name: str, data: Mapping[str, object]) -> None:
-        """Buffer an event until the attempt succeeds, or raise `InvalidInput` (`work.event`)."""
+        """Buffer an event, which is published only if the handler succeeds.
+
+        Raises `InvalidInput` (`work.event`) if the event is invalid or exceeds a limit.
+        """
         if not re.fullmatch(EVENT_NAME, name):
             raise InvalidInput(
                 f"The event name {name!r:.80} must start with a lower-case letter and have at most 64 "

@@ -53,7 +53,7 @@ class _KindSettings(Payload):
 
 
 class KindSpec(_KindSettings):
-    """A kind of work item as the server sees it, with a JSON Schema instead of the payload class."""
+    """The serializable definition of a kind of work item. A JSON Schema describes its payload."""
 
     payload_schema: dict[str, Any]
 

@@ -233,7 +233,7 @@ class FailureMessage(_ResultMessage):
 
 
 class LogRecord(Payload):
-    """A record from the handler's `logging` module."""
+    """A message that a work item's handler logged with Python's `logging` module."""
 
     level: int
     logger: str
@@ -269,7 +269,7 @@ def build_success(result: object, effects: AttemptEffects) -> SuccessMessage:
 
 
 def build_progress(note: object, done: object, total: object) -> ProgressMessage:
-    """Build a progress report. Invalid counts are omitted so that reporting cannot fail the handler."""
+    """Build a handler's progress report. An invalid `done` or `total` is omitted and raises no error."""
     return ProgressMessage(
         note=_storable(str(note)[:MAX_NOTE_LENGTH]), done=_count(done), total=_count(total)
     )
@@ -324,10 +324,9 @@ def _describe(error: BaseException) -> str:
 
 
 def _truncate_message(text: str) -> str:
-    """Truncate a long message at a space.
+    """Truncate a long message at a space, so that no credential is cut in half.
 
-    Cutting inside a word could leave part of a credential. The worker would not recognize that part, and
-    would store it unmasked.
+    The queue worker masks credentials before it stores a message, but it would not recognize a partial one.
     """
     return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH].rpartition(" ")[0]
 

@@ -37,7 +37,7 @@ _default_client: Final = cache(Client)
 
 
 class KindOptions(TypedDict, total=False):
-    """Settings of the kind of work item that a task defines. Its name defaults to the function's name."""
+    """The options of the `@task` decorator. `name` defaults to the decorated function's name."""
 
     name: str
     lane: ClaimLane
@@ -71,7 +71,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return self._function(*args, **kwargs)
 
     def using(self, client: Client | None = None, **options: Unpack[EnqueueOptions]) -> Self:
-        """Return a copy of this task that uses the given client and enqueue options, such as `after`."""
+        """Return a copy of this task that is enqueued through `client` with `options`, such as a delay."""
         configured = copy(self)
         configured._client = client or self._client
         configured._options = self._options | options

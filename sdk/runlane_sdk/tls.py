@@ -1,6 +1,6 @@
-"""The certificate authorities that every client in this process trusts.
+"""The certificate authorities (CAs) that every client in this process trusts.
 
-These are the system's, or those in `SSL_CERT_FILE`, and additionally those in `RUNLANE_CA_FILE`.
+The system's CAs are trusted by default. `SSL_CERT_FILE` replaces them, and `RUNLANE_CA_FILE` adds more.
 """
 
 import os

@@ -152,10 +152,10 @@ class BatchCompleter:
 
 
 async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> list[str]:
-    """Store a worker's reports on work items, and return a status for each, such as `done` or `cancelled`.
+    """Store the outcomes of work item attempts, and return a status for each, such as `done`.
 
-    The reports must all be of one class, such as `AttemptSuccess`. Usage counters, such as tokens, are stored
-    even for a report that is rejected.
+    All `reports` must have the same Python type, such as `AttemptSuccess`. A report's usage counters, such as
+    tokens, are stored even if the database rejects its outcome.
     """
     await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):

@@ -1,10 +1,10 @@
 """The executor, which claims work items, runs them in handler processes and records their results.
 
-A Temporal activity triggers each claim, but the claimed items keep running even if that activity is
-cancelled. An item's lease is renewed for as long as the handler lives, even if the handler blocks.
+Items are claimed inside a Temporal activity, but they keep running even if that activity is cancelled. An
+item's lease is renewed for as long as its handler process is alive, even if the handler blocks.
 
-A slot is one handler process. It normally receives one item at a time. While handlers are quick, it receives
-a batch of prefetched items, which it runs one after another; see `runlane.work.runner.prefetch`.
+Each handler process (a slot) normally receives one item at a time. When handlers finish quickly, a process
+receives a batch of items instead and runs them in order; see `runlane.work.runner.prefetch`.
 """
 
 import asyncio
@@ -193,7 +193,7 @@ class WorkExecutor:
     def kinds(self) -> list[str]:
         """The names of the kinds of work item that this worker can run now.
 
-        A kind is left out while the process for its handler fails to start.
+        A kind is omitted if the process that runs its handler is currently unable to start.
         """
         return [name for name, processes in self._processes.items() if processes.is_available]
 
@@ -373,8 +373,8 @@ class WorkExecutor:
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
         """Take work items from the waiting list to run after `first` in the same handler process.
 
-        Only items with the same handler modules and class (lane) as `first` are taken. The process gets no
-        more than an even share of the waiting items, so that other processes also have work.
+        The items must use the same handler modules as `first` and have the same class (lane). Their number is
+        limited, so that the waiting items are spread evenly over the worker's processes.
         """
 
         def can_follow(item: InFlightItem) -> bool:

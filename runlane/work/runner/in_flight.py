@@ -84,11 +84,11 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Replace this work item's expired lease with the new lease `claimed`, so its handler can continue.
+        """Switch a running work item to a new lease, and return whether its handler can continue.
 
-        After a lease expires, a worker can claim the item again while its handler is still running. Returns
-        False, and changes nothing, if the handler is being stopped or the attempt was recorded as failed. The
-        same applies if another worker claimed the item between the two leases.
+        This is needed when the item's lease expires and the same worker claims the item again. The switch is
+        refused if the handler is being stopped, the attempt was recorded as failed, or another worker claimed
+        the item in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
@@ -127,9 +127,9 @@ def parse_storable(text: str, subject: str) -> Any:
 
 
 def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
-    """Build the report for a work item whose handler process died.
+    """Build a retryable failure report for a work item whose handler process died.
 
-    This counts as a transient failure, because the item may have caused the crash.
+    The crash counts toward the item's attempt limit, because the item may have caused it.
     """
     error = f"{TransientError.default_code}: The handler process exited unexpectedly ({exit_status})."
     return failure_result(

@@ -73,7 +73,7 @@ class WaitingItems:
         return None if index is None else self._items.pop(index)
 
     def take_while(self, condition: Callable[[InFlightItem], bool], limit: int) -> list[InFlightItem]:
-        """Remove and return up to `limit` leading items that meet a condition."""
+        """Remove and return up to `limit` items from the front, for as long as they meet `condition`."""
         taken = list(islice(takewhile(condition, self._items), limit))
         del self._items[: len(taken)]
         return taken

@@ -197,7 +197,10 @@ class Attempt:
 
 
 class Baseline:
-    """A snapshot of the handler process's state after its imports, to detect what an attempt left behind."""
+    """A snapshot of a handler process's state before it runs any work item.
+
+    The process is compared with it after each item, to detect leftovers such as running threads.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, max_growth_mb: int) -> None:
         self._loop = loop

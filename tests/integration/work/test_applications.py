@@ -109,8 +109,8 @@ async def test_failures_are_explained_and_keep_their_usage(runner: RunnerHarness
     async with runner.executor() as executor:
         for how, status, message in [
             ("nul", "failed", "must not contain NUL"),
-            ("object", "failed", "result is not valid JSON"),
-            ("nan", "failed", "result is not valid JSON"),
+            ("object", "failed", "result cannot be converted to JSON"),
+            ("nan", "failed", "result cannot be converted to JSON"),
             ("huge", "failed", "the limit is 262144"),
             ("unknown_follow_up", "failed", "kind.unknown"),
             ("exit", "failed", "SystemExit: bad config"),
