@@ -34,17 +34,13 @@ class _JobFields(TypedDict):
 
 def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
     job, transition, error = decision.attempt, decision.transition, decision.error
+    if transition.verb is JobVerb.COMPLETE:
+        return _build_completed_event(job, decision.summary)
     fields = _JobFields(
         job_id=job.job_id, run_id=job.run_id, step_id=job.step_id, tool_id=job.tool_id, attempt=job.attempt
     )
     failures = job.failures + transition.charged
     match transition.verb:
-        case JobVerb.COMPLETE:
-            read, rejected, new = (_count(decision.summary, name) for name in ("read", "rejected", "new"))
-            template = _build_completed_template(
-                job.workspace_id, job.run_id, job.step_id, job.tool_id, job.attempt, (read, rejected, new)
-            )
-            return copy_envelope(template, names.job_subject(job.job_id), job.attempt, job_id=job.job_id)
         case JobVerb.FAIL:
             failed = scanning.JobFailed(**fields, reason=transition.reason, error=error, failures=failures)
             return _wrap(_JOB.failed, failed, job)
@@ -60,6 +56,14 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
             free_attempts = job.free_attempts + 1
             released = scanning.JobReleased(**fields, outcome=decision.outcome, free_attempts=free_attempts)
             return _wrap(_JOB.released, released, job)
+
+
+def _build_completed_event(job: OpenAttempt, summary: dict[str, object]) -> Envelope:
+    counts = _count(summary, "read"), _count(summary, "rejected"), _count(summary, "new")
+    template = _build_completed_template(
+        job.workspace_id, job.run_id, job.step_id, job.tool_id, job.attempt, counts
+    )
+    return copy_envelope(template, names.job_subject(job.job_id), job.attempt, job_id=job.job_id)
 
 
 @lru_cache

@@ -5,6 +5,7 @@ Scan workers export no traces, so the spans are built here from timestamps in th
 
 from collections import defaultdict
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
@@ -12,7 +13,7 @@ from prometheus_client import Counter, Histogram
 
 from runlane.core import tracing
 from runlane.registry.jobs.finalization import FinalizedAttempt
-from runlane.registry.lifecycle.metrics import record_attempt
+from runlane.registry.lifecycle.metrics import record_attempts
 from runlane.registry.lifecycle.states import Outcome
 from runlane.telemetry.metrics import LATENCY_BUCKETS_S
 
@@ -25,13 +26,16 @@ _RECORDS: Final = Counter("runlane_merge_records_total", "Records in job results
 
 def record_decisions(decisions: Sequence[FinalizedAttempt]) -> None:
     """Record metrics and trace spans for finished job attempts. Call this after their outcomes commit."""
+    durations: dict[tuple[str, Outcome], list[timedelta | None]] = defaultdict(list)
     for decision in decisions:
         attempt = decision.attempt
         duration = attempt.staged_at - attempt.claimed_at if attempt.staged_at else None
-        record_attempt(attempt.category, decision.outcome, duration)
+        durations[attempt.category, decision.outcome].append(duration)
         for outcome in ("merged", "duplicate", "rejected"):
             if isinstance(count := decision.summary.get(outcome), int) and count > 0:
                 _RECORDS.labels(attempt.category, outcome).inc(count)
+    for key, group in durations.items():
+        record_attempts(*key, group)
     if tracing.is_enabled():
         _record_scan_spans(decisions)
 

@@ -9,7 +9,7 @@ import statistics
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, cast
 from urllib.parse import urlsplit, urlunsplit
@@ -127,7 +127,7 @@ async def _recovery_s(stack: Stack, redis: Redis, redis_url: str) -> float:
 
 async def _audited_s(pool: Pool, workspace_id: UUID) -> float:
     """Return the seconds from writing an event until it is in the audit log."""
-    event = replace(_event(workspace_id, 1).envelope, type="job.cancelled")
+    event = _event(workspace_id, 1).envelope._replace(type="job.cancelled")
     query = "SELECT 1 FROM audit_events WHERE event_id = $1"
     began = time.perf_counter()
     async with pool.acquire() as conn, asyncio.timeout(TIMEOUT_S):

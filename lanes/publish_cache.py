@@ -15,7 +15,7 @@ from typing import Final
 from runlane.core.backoff import pause
 from runlane.events import BusEvent
 
-MAX_EVENTS: Final = 4_000
+MAX_EVENTS: Final = 7_000
 """Enough for a lane that lags as far as the relay's pacing allows."""
 
 MAX_LENGTH: Final = 4_000_000

@@ -48,7 +48,7 @@ BATCH_SIZE: Final = 200
 """Entries per iteration of an unordered lane."""
 
 BACKFILL_BATCH_SIZE: Final = 500
-CACHED_BATCH_SIZE: Final = 1_000
+CACHED_BATCH_SIZE: Final = 3_000
 
 IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""

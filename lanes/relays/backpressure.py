@@ -18,8 +18,11 @@ from runlane.bus.outbox import BusSnapshot, LagLimits
 
 log = structlog.get_logger(__name__)
 
-READ_LIMIT: Final = 1_000
+READ_LIMIT: Final = 3_000
 """Maximum number of events per relay iteration."""
+
+MIN_CAPACITY: Final = 1_000
+"""The relay waits for the consumers unless it may publish at least this many events."""
 
 BRAKE_RATIO: Final = 0.8
 """How far the slowest running consumer may lag, as a fraction of the stream's maximum length."""
@@ -27,7 +30,7 @@ BRAKE_RATIO: Final = 0.8
 MAX_BRAKE_TIME: Final = timedelta(minutes=1)
 """How long the relay waits for a slow consumer before it lets Redis trim that consumer's unread events."""
 
-MAX_LEAD: Final = 2_000
+MAX_LEAD: Final = 3_000
 """Number of events by which the stream may lead the slowest active lane."""
 
 MAX_PACED_LAG: Final = 10_000
@@ -59,7 +62,6 @@ class Pacer:
 
     def __init__(self, cap: int) -> None:
         self._brake_lead = int(cap * BRAKE_RATIO)
-        self._pace_lead = min(MAX_LEAD, self._brake_lead)
         self.lag_limits = LagLimits(live=self._brake_lead, active=min(MAX_PACED_LAG, self._brake_lead))
         self.hold: HoldReason | None = None
         self._held_seconds = {hold: HELD_SECONDS.labels(hold) for hold in HoldReason}
@@ -106,11 +108,13 @@ class Pacer:
         """Return how many events may be published now: few or none if an active consumer is far behind."""
         # Waiting events stay in the outbox, where workspaces take turns, so a busy one does not delay the
         # others. Events that already have a sequence number are never held back: their order is fixed.
-        is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
+        capacity = READ_LIMIT if bus.slowest_active is None else bus.slowest_active + MAX_LEAD - last
         since = now if self._paced_since is None else self._paced_since
         self._paced_since = None
-        if is_near or bus.last_seq > last or not bus.has_more:
+        if bus.last_seq > last or not bus.has_more:
             return READ_LIMIT
+        if capacity >= MIN_CAPACITY:
+            return capacity
         if now - since >= MAX_PACE_TIME.total_seconds():
             return PACED_LIMIT
         self._paced_since = since

@@ -9,6 +9,7 @@ Several relays may run, but only the one that holds a lease in the database publ
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from time import perf_counter
@@ -35,8 +36,8 @@ from runlane.telemetry import health
 log = structlog.get_logger(__name__)
 
 RENEWALS_PER_LEASE: Final = 4
-PUBLISH_CHUNK_SIZE: Final = 250
-PACE_INTERVAL: Final = timedelta(milliseconds=50)
+PUBLISH_CHUNK_SIZE: Final = 500
+PACE_INTERVAL: Final = timedelta(milliseconds=20)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
@@ -46,6 +47,13 @@ MAX_LINGER: Final = timedelta(milliseconds=150)
 Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
 one publishes immediately.
 """
+
+BUSY_EVENTS: Final = 500
+BUSY_INTERVAL: Final = timedelta(milliseconds=350)
+"""The time from the start of a batch of at least `BUSY_EVENTS` to the next, unless the batch was full."""
+
+READY_EVENTS: Final = 2_000
+"""Either delay ends early when this many new events are waiting."""
 
 HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
 MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
@@ -118,6 +126,8 @@ class OutboxRelay:
         self._pacer = Pacer(cap)
         self._has_backlog = False
         self._wake = asyncio.Event()
+        self._announced_events = 0  # An estimate of the events recorded since the latest batch began.
+        self._batch_ready = asyncio.Event()
         self._position: _Position | None = None
         """None if the position must be read from Redis before the next publish."""
         self._watermark = outbox.Watermark()
@@ -128,7 +138,7 @@ class OutboxRelay:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Publish events until `stop` is set. While another process is the publisher, wait to take over."""
-        async with listening(self._conn, names.OUTBOX_CHANNEL, lambda _: self._wake.set()):
+        async with listening(self._conn, names.OUTBOX_CHANNEL, self._on_notification):
             while not stop.is_set():
                 if await self._hold_lease():
                     log.info("relay_became_leader")
@@ -137,6 +147,13 @@ class OutboxRelay:
                 else:
                     health.report_progress("relay")
                     await pause(POLL_INTERVAL, stop)
+
+    def _on_notification(self, payload: str | None) -> None:
+        self._wake.set()
+        with suppress(ValueError):  # Any database user can send a notification.
+            self._announced_events += int(payload or 0)
+        if self._announced_events >= READY_EVENTS:
+            self._batch_ready.set()
 
     async def _hold_lease(self) -> bool:
         """Take or renew the lease on the exclusive right to publish events. Return whether that succeeded."""
@@ -166,6 +183,7 @@ class OutboxRelay:
                 self._chunk_size = PUBLISH_CHUNK_SIZE
                 if await self._publisher.get_memory_usage() >= stream.HIGH_MEMORY_USAGE:
                     await self._free_memory()
+            started = clock()
             try:
                 published = await self.run_once()
             except OutOfMemoryError:
@@ -178,7 +196,7 @@ class OutboxRelay:
             if self._pacer.hold is HoldReason.PACE:
                 await pause(PACE_INTERVAL, stop)
             elif not self._has_backlog:
-                await self._wait_for_events(stop, self._linger(published))
+                await self._wait_for_events(stop, self._linger(published, clock() - started))
 
     async def _free_memory(self) -> int:
         """Free Redis memory by deleting old events from the stream, and return the number deleted.
@@ -200,6 +218,8 @@ class OutboxRelay:
     async def run_once(self) -> int:
         """Publish one batch of events and return how many were published."""
         self._wake.clear()
+        self._batch_ready.clear()
+        self._announced_events = 0
         self._has_backlog = False
         if not await self._hold_lease():
             return 0
@@ -329,13 +349,15 @@ class OutboxRelay:
         letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)
         return max(inbox_rows, letters) >= PRUNE_BATCH_SIZE
 
-    def _linger(self, published: int) -> timedelta:
+    def _linger(self, published: int, publish_s: float) -> timedelta:
         if self._pacer.hold:
             return PACE_INTERVAL  # Avoid waking for every insert while events are being held.
+        if published >= BUSY_EVENTS:
+            return max(BUSY_INTERVAL - timedelta(seconds=publish_s), timedelta(0))
         return min(published * LINGER_PER_EVENT, MAX_LINGER)
 
     async def _wait_for_events(self, stop: asyncio.Event, linger: timedelta) -> None:
-        await pause(linger, stop)
+        await pause(linger, self._batch_ready, stop)
         if not await pause(POLL_INTERVAL, self._wake, stop):
             self._position = None  # Use the idle time to check that the stream still exists.
 

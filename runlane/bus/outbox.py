@@ -53,15 +53,17 @@ WORKSPACE_PAGE_SIZE: Final = 500
 
 MIN_WORKSPACE_ID: Final = UUID(int=0)
 
-_INSERT: Final = """
+# Unlike jsonb, json accepts NUL characters, which would break the view `outbox`. The cast rejects them.
+_INSERT: Final = r"""
 WITH written AS (
   INSERT INTO outbox_batches (workspace_id, size, types, events)
-  SELECT b.workspace_id, b.size, string_to_array(b.types, ' '), b.events::jsonb
+  SELECT b.workspace_id, b.size, string_to_array(b.types, ' '),
+    CASE WHEN strpos(b.events, E'\\u0000') > 0 THEN b.events::jsonb::json ELSE b.events::json END
   FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[])
     WITH ORDINALITY AS b (workspace_id, size, types, events, ordinal)
   ORDER BY b.ordinal
 )
-SELECT pg_notify($5, '') WHERE $5::text IS NOT NULL
+SELECT pg_notify($5, $6) WHERE $5::text IS NOT NULL
 """
 
 _TRACEPARENTS: Final = """
@@ -106,7 +108,8 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: boo
     texts = [_encode(e, trace) for e in envelopes]
     for start in range(0, len(envelopes), INSERT_CHUNK):
         chunk = slice(start, start + INSERT_CHUNK)
-        await _insert(conn, envelopes[chunk], texts[chunk], notify=notify)
+        # PostgreSQL delivers identical notifications of a transaction only once.
+        await _insert(conn, envelopes[chunk], texts[chunk], len(envelopes) if notify else None)
 
 
 async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
@@ -139,8 +142,9 @@ def _require_publishable(name: str) -> None:
 
 
 def _encode(envelope: Envelope, trace: dict[str, str]) -> str:
-    attributes = envelope.attributes | trace
-    text = encode_json((str(envelope.id), envelope.type, envelope.subject, attributes, envelope.data))
+    attributes = {**envelope.attributes, **trace}
+    event_id = envelope.id if type(envelope.id) is UUID else str(envelope.id)  # orjson rejects subclasses.
+    text = encode_json((event_id, envelope.type, envelope.subject, attributes, envelope.data))
     if is_too_large(text) and is_too_large(encode_json(envelope.data)):
         OVERSIZED_EVENTS.record(envelope.type)
         detail = f"The data of event '{envelope.type}' exceeds {MAX_DATA_BYTES} bytes. Use a smaller payload."
@@ -149,7 +153,7 @@ def _encode(envelope: Envelope, trace: dict[str, str]) -> str:
 
 
 async def _insert(
-    conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str], *, notify: bool
+    conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str], announced_count: int | None
 ) -> None:
     batches: list[_NewBatch] = []
     batch = None
@@ -168,7 +172,8 @@ async def _insert(
         [len(b.events) for b in batches],
         [" ".join(b.types) for b in batches],
         [f"[{','.join(b.events)}]" for b in batches],
-        names.OUTBOX_CHANNEL if notify else None,
+        None if announced_count is None else names.OUTBOX_CHANNEL,
+        str(announced_count),
     )
 
 

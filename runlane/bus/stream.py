@@ -383,14 +383,16 @@ def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
     # Each command has the fields of to_fields(event). For speed, shared fields are encoded only once.
     commands = []
     prefixes: dict[tuple[object, ...], bytes] = {}
-    for sequence, event in enumerate(events, events[0].sequence):
-        if event.sequence != sequence:
+    previous, prefix = None, b""
+    for expected, event in enumerate(events, events[0].sequence):
+        (uuid, name, workspace_id, subject_text, payload, attributes), sequence, time = event
+        if sequence != expected:
             break
-        envelope = event.envelope
-        key = (envelope.type, envelope.workspace_id, event.time, *envelope.attributes.items())
-        prefix = prefixes.get(key) or prefixes.setdefault(key, _encode_append_prefix(event))
-        event_id, subject = str(envelope.id).encode(), envelope.subject.encode()
-        data = orjson.dumps(envelope.data)
+        if (shared := (name, workspace_id, time, attributes)) != previous:
+            key = (name, workspace_id, time, *attributes.items())
+            prefix = prefixes.get(key) or prefixes.setdefault(key, _encode_append_prefix(event))
+            previous = shared
+        event_id, subject, data = str(uuid).encode(), subject_text.encode(), orjson.dumps(payload)
         commands.append(_APPEND % (prefix, event_id, len(subject), subject, sequence, len(data), data))
     return commands
 

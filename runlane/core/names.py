@@ -48,7 +48,7 @@ EVENT_SOURCE: Final = "oasm://core-api"
 
 # PostgreSQL NOTIFY channels
 CONTROL_CHANNEL: Final = "runlane_control"  # Control messages for the API replica with a worker's stream.
-OUTBOX_CHANNEL: Final = "runlane_outbox"  # Wakes the outbox relay.
+OUTBOX_CHANNEL: Final = "runlane_outbox"  # Wakes the outbox relay. Payload: the number of new events.
 TAILS_CHANNEL: Final = "runlane_tails"  # Output of running jobs, for API replicas with subscribers.
 COMMANDS_CHANNEL: Final = "runlane_commands"  # Wakes the command relay.
 OPERATIONS_CHANNEL: Final = "runlane_operations"  # Wakes the runner of bulk job operations.

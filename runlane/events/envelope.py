@@ -1,8 +1,10 @@
 """Construction of events for the outbox table. An "envelope" is an event's payload plus its metadata."""
 
 import re
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.core import names
@@ -21,8 +23,7 @@ TEMPLATE_ID: Final = UUID(int=0)
 _SUBJECT: Final = re.compile(r"[\x21-\x7e]{1,256}")
 
 
-@dataclass(frozen=True, slots=True)
-class Envelope:
+class Envelope(NamedTuple):  # A frozen dataclass takes three times as long to create.
     """An event that is ready to be written to the outbox table.
 
     `data` is its payload, with credentials removed. `attributes` holds its CloudEvents extension attributes.
@@ -33,7 +34,7 @@ class Envelope:
     workspace_id: UUID
     subject: str
     data: dict[str, object]
-    attributes: dict[str, str] = field(default_factory=dict)
+    attributes: Mapping[str, str] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)

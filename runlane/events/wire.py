@@ -9,10 +9,9 @@ Source: event bridge specification, "The contract".
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 import orjson
@@ -36,8 +35,7 @@ _STANDARD_FIELDS: Final = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class BusEvent:
+class BusEvent(NamedTuple):
     """A published event, with its time and its number in the event stream (from 1, without gaps)."""
 
     envelope: Envelope

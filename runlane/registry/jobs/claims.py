@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
+from typing import NamedTuple
 from uuid import UUID
 
 from sqlalchemy import bindparam, select
@@ -57,8 +58,7 @@ class ClaimRequest:
     """The task queues that the worker serves, or None to skip that check."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedJobRow:
+class ClaimedJobRow(NamedTuple):
     """A job that has been assigned to a scan worker. `spec` is the tool's input, such as the host to scan."""
 
     job_id: UUID

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.db import commands
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection, Record, encode_json
 from runlane.events import scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
@@ -188,11 +188,12 @@ FROM unnest($1::uuid[], $2::int[], $3::text[], $4::interval[], $5::bool[], $6::b
 WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND {job_allows_sql(JobVerb.COMPLETE)}
 """
 
+# PostgreSQL would parse a jsonb[] parameter all at once, in several kilobytes of fresh memory per element.
 _WRITE_ATTEMPTS = """
 UPDATE job_attempts
-SET ended_at = clock_timestamp(), outcome = v.outcome, charged = v.charged, summary = v.summary,
+SET ended_at = clock_timestamp(), outcome = v.outcome, charged = v.charged, summary = v.summary::jsonb,
     result_id = CASE WHEN v.keep THEN job_attempts.result_id END
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::bool[], $5::jsonb[], $6::bool[])
+FROM unnest($1::uuid[], $2::int[], $3::text[], $4::bool[], $5::text[], $6::bool[])
   AS v (job_id, attempt, outcome, charged, summary, keep)
 WHERE job_attempts.job_id = v.job_id AND job_attempts.attempt = v.attempt AND job_attempts.ended_at IS NULL
 """
@@ -328,7 +329,7 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
         numbers,
         [d.outcome for d in decisions],
         [d.transition.charged for d in decisions],
-        [d.summary or None for d in decisions],
+        [encode_json(d.summary) if d.summary else None for d in decisions],
         [result_id is not None for result_id in kept],
     )
     await _write_errors(conn, [d for d in decisions if d.error is not None])

@@ -8,9 +8,10 @@ worker's unsubmitted uploads by number and size, so that a worker cannot fill th
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import Final
+from types import MappingProxyType
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import delete, select, update
@@ -61,8 +62,7 @@ class ObjectRef:
     sha256: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class JobOutcome:
+class JobOutcome(NamedTuple):
     """The outcome of one attempt, as reported by its worker."""
 
     job_id: UUID
@@ -75,7 +75,7 @@ class JobOutcome:
     argv: Sequence[str] | None = None
     tool_version: str | None = None
     reason: JobReason | None = None
-    rejected: Mapping[str, int] = field(default_factory=dict)
+    rejected: Mapping[str, int] = MappingProxyType({})
     """The number of records that were read but not reported, by reason."""
 
 

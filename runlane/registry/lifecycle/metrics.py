@@ -1,5 +1,6 @@
 """Prometheus metrics of runs, jobs and scan workers, across all workspaces."""
 
+from collections.abc import Sequence
 from datetime import timedelta
 from itertools import product
 from typing import Final
@@ -60,11 +61,13 @@ def record_run_end(status: RunStatus, duration: timedelta) -> None:
     _RUN_SECONDS.labels(status).observe(duration.total_seconds())
 
 
-def record_attempt(category: str, outcome: Outcome, duration: timedelta | None) -> None:
-    """Count a finished job attempt in the metrics. `duration` is None if no result arrived."""
-    _ATTEMPTS.labels(category, outcome).inc()
-    if duration is not None:
-        _ATTEMPT_SECONDS.labels(category).observe(duration.total_seconds())
+def record_attempts(category: str, outcome: Outcome, durations: Sequence[timedelta | None]) -> None:
+    """Count finished job attempts in the metrics. An attempt's duration is None if no result arrived."""
+    _ATTEMPTS.labels(category, outcome).inc(len(durations))
+    histogram = _ATTEMPT_SECONDS.labels(category)
+    for duration in durations:
+        if duration is not None:
+            histogram.observe(duration.total_seconds())
 
 
 async def registry_metrics(conn: Connection) -> list[GaugeMetricFamily]:

@@ -28,10 +28,16 @@ from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb
 
 TARGETS_PER_CHUNK: Final = 2_000
-"""Targets per transaction. Chunks are large because each one scans the run's finished jobs."""
+"""The usual number of targets per transaction."""
+
+JOBS_PER_CHUNK_TARGET: Final = 10
+MAX_TARGETS_PER_CHUNK: Final = 10_000
+"""Each chunk of end events reads all of the run's finished jobs, so a run with many jobs gets larger chunks:
+one target for every `JOBS_PER_CHUNK_TARGET` jobs, up to this limit."""
 
 _LOCK_NEXT_RUN: Final = """
-SELECT u.workspace_id, u.run_id, u.is_start, u.after_id, h.hops
+SELECT u.workspace_id, u.run_id, u.is_start, u.after_id, h.hops,
+       (SELECT coalesce(sum(s.jobs_total), 0) FROM run_steps s WHERE s.run_id = u.run_id)::bigint AS jobs
 FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
 WHERE u.is_start OR NOT EXISTS (SELECT FROM pending_scan_events s WHERE s.run_id = u.run_id AND s.is_start)
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
@@ -43,6 +49,8 @@ _CANCELLED: Final = f"'{JOBS.target_status(JobVerb.CANCEL)}'"
 _NEXT_TARGETS: Final = """
 SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
 """
+
+_HAS_MORE_TARGETS: Final = "SELECT EXISTS (SELECT FROM run_targets WHERE run_id = $1 OFFSET $2)"
 
 # There is no join with the targets: statistics rarely know a new run, and a nested loop would be quadratic.
 _JOB_COUNTS_BY_TARGET: Final = f"""
@@ -97,7 +105,8 @@ async def queue_scan_events(
         workspace_id=workspace_id, run_id=run_id, is_start=is_start
     )
     await query.execute(conn, statement.on_conflict_do_nothing())
-    if not is_start:  # Start events wait for the next poll, so that they do not delay the run's first jobs.
+    # A small run's start events wait for the next poll, so that they do not delay its first jobs.
+    if not is_start or await conn.fetchval(_HAS_MORE_TARGETS, run_id, TARGETS_PER_CHUNK):
         await query.execute(conn, select(func.pg_notify(names.SCAN_EVENTS_CHANNEL, "")))
 
 
@@ -116,11 +125,13 @@ async def emit_scan_events(conn: Connection) -> bool:
     run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False
-    rows = await conn.fetch(_NEXT_TARGETS, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
+    scaled = 0 if run["is_start"] else min(run["jobs"] // JOBS_PER_CHUNK_TARGET, MAX_TARGETS_PER_CHUNK)
+    limit = max(TARGETS_PER_CHUNK, scaled)
+    rows = await conn.fetch(_NEXT_TARGETS, run["run_id"], run["after_id"], limit)
     scanned = rows if run["is_start"] or not rows else await _count_jobs(conn, run["run_id"], rows)
     await outbox.insert(conn, _build_scan_events(run, scanned))
     key = {"run_id": run["run_id"], "is_start": run["is_start"]}
-    if len(rows) < TARGETS_PER_CHUNK:
+    if len(rows) < limit:
         await query.execute(conn, delete(pending_scan_events).filter_by(**key))
     else:
         cursor = {"after_id": rows[-1]["target_id"], "due_at": query.clock_timestamp()}

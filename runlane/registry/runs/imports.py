@@ -344,7 +344,7 @@ async def _stage_batch(
         outcome = JobOutcome(
             row["id"], 1, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
         )
-        outcomes.append(replace(outcome, rejected=job.rejected))
+        outcomes.append(outcome._replace(rejected=job.rejected))
         records = [entry.record for entry in job.entries if entry.record is not None]
         lines.append(orjson.dumps({"job": str(row["id"]), "attempt": 1, "records": records}) + b"\n")
     await stage_results(conn, ResultSubmission(worker_id, worker_id, dispatch_id, outcomes, b"".join(lines)))

@@ -3,7 +3,6 @@
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
@@ -151,8 +150,8 @@ async def test_best_effort_publish_counts_rejected_events(
 
 async def test_oversized_event_is_rejected_before_any_write(pool: Pool, workspace_id: UUID) -> None:
     small = rejected(workspace_id)
-    large = replace(small, data={"reason": "x" * MAX_DATA_BYTES})
-    exact = replace(small, id=uuid4(), data={"reason": "x" * (MAX_DATA_BYTES - len('{"reason":""}'))})
+    large = small._replace(data={"reason": "x" * MAX_DATA_BYTES})
+    exact = small._replace(id=uuid4(), data={"reason": "x" * (MAX_DATA_BYTES - len('{"reason":""}'))})
     before = metric_value("bridge_oversized_events_total", type="worker.rejected")
 
     async with pool.acquire() as conn:

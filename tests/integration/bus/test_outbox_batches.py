@@ -1,7 +1,6 @@
 """Events that share a row of the outbox can be read one by one."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from uuid import UUID, uuid4
 
@@ -32,7 +31,7 @@ async def events(pool: Pool, workspace_id: UUID) -> list[Envelope]:
     events = [
         created(workspace_id)
         if number % 7
-        else replace(cancelled(workspace_id), attributes={"traceparent": f"trace-{number}"})
+        else cancelled(workspace_id)._replace(attributes={"traceparent": f"trace-{number}"})
         for number in range(1, 251)
     ]
     await produce(pool, events)
@@ -43,7 +42,7 @@ async def events(pool: Pool, workspace_id: UUID) -> list[Envelope]:
 
 async def test_rows_are_limited_by_count_size_and_workspace(pool: Pool, workspace_id: UUID) -> None:
     await pool.execute("DELETE FROM outbox_batches")
-    large = [replace(created(workspace_id), data={"text": "x" * 100_000}) for _ in range(4)]
+    large = [created(workspace_id)._replace(data={"text": "x" * 100_000}) for _ in range(4)]
 
     await produce(pool, [*(created(workspace_id) for _ in range(101)), created(uuid4()), *large])
 
@@ -143,5 +142,17 @@ async def test_insert_without_notify_stores_events_but_does_not_wake_the_relay(
         await outbox.insert(conn, [created(workspace_id)])
         await until(lambda: len(received) >= 2)
 
-    assert received == ["marker", ""]
+    assert received == ["marker", "1"]
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 2
+
+
+async def test_nul_character_is_rejected_so_that_the_outbox_stays_readable(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    await pool.execute("DELETE FROM outbox_batches")
+
+    with pytest.raises(asyncpg.UntranslatableCharacterError):
+        await produce(pool, [created(workspace_id)._replace(data={"text": "a\0b"})])
+    await produce(pool, [created(workspace_id)._replace(data={"text": r"a\u0000b"})])
+
+    assert await pool.fetchval("SELECT array_agg(data ->> 'text') FROM outbox") == [r"a\u0000b"]

@@ -1,7 +1,6 @@
 """Credentials do not pass through the bus, regardless of who wrote the event."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 from uuid import UUID, uuid4
 
 import orjson
@@ -77,7 +76,7 @@ async def test_password_change_is_recorded_without_its_value(
         "proxy": f"https://me:hunter2@{HEX}.test",
     }
     data = {"changes": changes, "certificate": {"sha256": HEX}, "note": f"sent {web_token}"}
-    event = replace(cancelled(workspace_id), data=dict(scrub_data(data)))
+    event = cancelled(workspace_id)._replace(data=dict(scrub_data(data)))
     await produce(pool, [event])
 
     async with running(relay(settings)), running(lane(settings)):

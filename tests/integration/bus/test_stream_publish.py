@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID
@@ -145,10 +144,10 @@ async def test_entries_have_the_fields_of_their_events(publisher: StreamPublishe
         {},
     ]
     events = [
-        replace(event, envelope=replace(event.envelope, **change))
+        event._replace(envelope=event.envelope._replace(**change))
         for event, change in zip(batch(1, len(changes)), changes, strict=True)
     ]
-    events[-1] = replace(events[-1], time=events[0].time + timedelta(microseconds=1))
+    events[-1] = events[-1]._replace(time=events[0].time + timedelta(microseconds=1))
 
     await publisher.publish(events[:1], base=1)
     await publisher.publish(events[1:])

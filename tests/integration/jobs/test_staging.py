@@ -1,6 +1,5 @@
 """Storing the job outcomes that a scan worker submits."""
 
-from dataclasses import replace
 from uuid import UUID
 
 import pytest
@@ -29,7 +28,7 @@ async def test_each_outcome_is_stored_with_its_own_attempt(pool: Pool, workspace
     assert owner is not None
     completed = JobOutcome(plain, 1, Outcome.COMPLETED, None, complete=True, reachable=False, coverage={})
     failed = JobOutcome(full, 1, Outcome.FATAL, "broken", False, True, {"a": None}, ARGV, "7", None, {"x": 2})
-    members = [failed, replace(completed, job_id=stale, attempt=2), completed]
+    members = [failed, completed._replace(job_id=stale, attempt=2), completed]
 
     async with pool.acquire() as conn:
         result = await stage_results(conn, ResultSubmission(owner[0], owner[1], dispatch_id, members))

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
-from dataclasses import replace
 from datetime import timedelta
 from uuid import UUID
 
@@ -114,7 +113,7 @@ async def test_cached_events_equal_the_stream_and_are_not_read_from_it(
     bus: Harness, redis: Redis, workspace_id: UUID
 ) -> None:
     events = [make(workspace_id) for _ in range(125) for make in (created, cancelled)]
-    await bus.publish([replace(event, attributes={"cause": "run"}) for event in events])
+    await bus.publish([event._replace(attributes={"cause": "run"}) for event in events])
 
     await bus.consume(250)
 

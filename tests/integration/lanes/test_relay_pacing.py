@@ -10,7 +10,7 @@ import pytest_asyncio
 from redis.asyncio import Redis
 
 from lanes.relays import backpressure
-from lanes.relays.backpressure import MAX_LEAD, READ_LIMIT
+from lanes.relays.backpressure import MAX_LEAD, MIN_CAPACITY, READ_LIMIT
 from lanes.relays.outbox import PUBLISH_CHUNK_SIZE, OutboxRelay
 from runlane.bus import outbox, stream
 from runlane.db.connection import Connection, Pool
@@ -77,10 +77,10 @@ async def test_stream_stays_close_to_active_lanes(
     await harness.set_checkpoint(0)
     await harness.run()
     waiting = (await sequences(redis))[-1]
-    assert MAX_LEAD <= waiting < MAX_LEAD + READ_LIMIT
+    assert MAX_LEAD - MIN_CAPACITY < waiting <= MAX_LEAD
 
     await write(pool, neighbor, 1)
-    await harness.set_checkpoint(PUBLISH_CHUNK_SIZE + waiting - MAX_LEAD)
+    await harness.set_checkpoint(MIN_CAPACITY + waiting - MAX_LEAD)
     await harness.run()
 
     events = await outbox.read(conn, waiting + 1, 2 * MAX_LEAD, READ_LIMIT)

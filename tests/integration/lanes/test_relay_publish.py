@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from uuid import UUID, uuid4
 
@@ -13,7 +13,9 @@ from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from lanes.outages import is_transient
+from lanes.relays import outbox as relay_module
 from runlane.bus import outbox
+from runlane.core import names
 from runlane.core.errors import UnknownEvent
 from runlane.db.connection import Pool, open_pool
 from runlane.embedded import binaries
@@ -42,6 +44,22 @@ async def published(pool: Pool, redis: Redis, count: int) -> None:
         return await redis.xlen("oasm:events") >= count and await are_published(pool)
 
     await until(are_there)
+
+
+async def test_busy_relay_stops_collecting_when_enough_events_are_waiting(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay_module, "BUSY_INTERVAL", timedelta(hours=1))
+    monkeypatch.setattr(relay_module, "BUSY_EVENTS", 5)
+    monkeypatch.setattr(relay_module, "READY_EVENTS", 30)
+    await produce(pool, [created(workspace_id) for _ in range(5)])
+
+    async with running(relay(settings)):
+        await published(pool, redis, 5)
+        await pool.execute(f"NOTIFY {names.OUTBOX_CHANNEL}, 'not a number'")
+        for count in (10, 20):
+            await produce(pool, [created(workspace_id) for _ in range(count)])
+        await published(pool, redis, 35)
 
 
 async def test_events_are_published_in_insertion_order(

@@ -8,7 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 
 from lanes.tasks import backlogs
+from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.db.listener import listening
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import adopt_run, close_run
@@ -120,6 +122,40 @@ async def test_rolled_back_chunk_is_emitted_again_without_duplicates(
     events = [row["event_id"] for row in await pool.fetch(SCAN_EVENTS)]
     assert len(set(events)) == 5
     assert lost == set(events[:2])
+
+
+async def test_run_with_many_jobs_gets_larger_chunks_up_to_a_limit(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", 2)
+    monkeypatch.setattr(run_events, "MAX_TARGETS_PER_CHUNK", 3)
+    harness = await MergeHarness.create(pool)
+    await add_scanned_targets(harness, {f"t{number}.test": [("completed", None)] for number in range(7)})
+    await close(harness)
+    await pool.execute("UPDATE run_steps SET jobs_total = 1000 WHERE run_id = $1", harness.run_id)
+
+    chunks = []
+    while await backlogs.emit_scan_events(pool):
+        chunks.append(len(await pool.fetch(SCAN_EVENTS)))
+
+    assert chunks == [3, 6, 7]
+
+
+@pytest.mark.parametrize(("chunk_size", "expected"), [(1, ["", "marker"]), (2, ["marker"])])
+async def test_only_the_start_of_a_large_run_wakes_the_emitter(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch, chunk_size: int, expected: list[str]
+) -> None:
+    monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", chunk_size)
+    harness = await MergeHarness.create(pool)
+    await add_scanned_targets(harness, {"a.test": [("completed", None)], "b.test": [("completed", None)]})
+    received: list[str | None] = []
+
+    async with pool.acquire() as conn, listening(conn, names.SCAN_EVENTS_CHANNEL, received.append):
+        await run_events.queue_scan_events(conn, harness.workspace_id, harness.run_id, is_start=True)
+        await conn.execute(f"NOTIFY {names.SCAN_EVENTS_CHANNEL}, 'marker'")
+        await until(lambda: "marker" in received)
+
+    assert received == expected
 
 
 async def test_only_one_process_emits_events_for_a_run(pool: Pool) -> None:

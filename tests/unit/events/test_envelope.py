@@ -1,6 +1,5 @@
 """Construction, validation and stream encoding of envelopes."""
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from uuid import UUID, uuid5
 
@@ -190,7 +189,7 @@ def test_newer_schema_version_with_extra_fields_is_decoded() -> None:
     read = decode(later)
 
     assert read.envelope.data == {"more": [1], **bus_event().envelope.data}
-    assert read == replace(bus_event(), envelope=replace(bus_event().envelope, data=read.envelope.data))
+    assert read == bus_event()._replace(envelope=bus_event().envelope._replace(data=read.envelope.data))
 
 
 @pytest.mark.parametrize(
@@ -207,14 +206,14 @@ def test_newer_schema_version_with_extra_fields_is_decoded() -> None:
 )
 def test_invalid_attribute_is_rejected(name: str, value: str) -> None:
     event = bus_event()
-    invalid = replace(event, envelope=replace(event.envelope, attributes={name: value}))
+    invalid = event._replace(envelope=event.envelope._replace(attributes={name: value}))
 
     with pytest.raises(Defect):
         validate(invalid, to_fields(invalid))
 
 
 def test_naive_timestamp_is_rejected() -> None:
-    event = replace(bus_event(), time=datetime(2026, 11, 30))  # noqa: DTZ001
+    event = bus_event()._replace(time=datetime(2026, 11, 30))  # noqa: DTZ001
 
     with pytest.raises(Defect, match="time"):
         validate(event, to_fields(event))

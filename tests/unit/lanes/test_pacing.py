@@ -68,7 +68,7 @@ class Simulation:
 
 @pytest.mark.parametrize("per_s", [0, 10, 100, 400])
 def test_very_slow_lane_is_soon_left_behind(per_s: float) -> None:
-    simulation = Simulation(per_s)
+    simulation = Simulation(per_s, cap=10 * CAP)  # The stream's length must not be the limit.
     while simulation.last - simulation.lane <= MAX_PACED_LAG:
         simulation.run(1)
 
@@ -99,7 +99,7 @@ def test_stream_backlog_stays_short_for_a_fast_lane() -> None:
     published = simulation.run(60)
 
     assert published >= 59 * 3_000
-    assert simulation.last - simulation.lane <= MAX_LEAD + READ_LIMIT
+    assert simulation.last - simulation.lane <= MAX_LEAD
 
 
 def test_lane_beyond_the_lag_limit_does_not_slow_the_relay() -> None:
