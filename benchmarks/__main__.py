@@ -53,7 +53,7 @@ class Session:
     client: Client
     options: argparse.Namespace
     details: dict[str, object]
-    """Figures for the results file, besides the bounds."""
+    """Measurements for the results file, besides the bounds."""
     _targets: list[UUID] | None = None
 
     async def targets(self) -> list[UUID]:

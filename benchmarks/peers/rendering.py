@@ -77,7 +77,7 @@ def chart(document: Document) -> str:
                 f'<text x="{_BARS_LEFT + width + 6}" y="{y}">{rate:,.0f}</text>',
             ]
         y += _ROW_HEIGHT // 2
-    note = "Runlane always makes its writes and runs its relay and five consumers, so its figures repeat."
+    note = "Runlane always makes its writes and runs its relay and five consumers, so its results repeat."
     shapes.append(f'<text x="12" y="{y + _ROW_HEIGHT}" font-size="12">{note}</text>')
     height = y + _ROW_HEIGHT + 14
     return "\n".join(

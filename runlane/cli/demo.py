@@ -151,7 +151,7 @@ class _Demo:
             note(f"  {source['status']} {Path(name).name} {source['reason'] or ''}".rstrip())
         started_at = time.monotonic()
         if self.manifest is self._lab.manifest:
-            note("No usable browser, so screenshots are skipped. Run `runlane doctor` for the reason.")
+            note("No usable browser, so screenshots are skipped. Run `make doctor` for the reason.")
         run_id = await asyncio.to_thread(start_scan, self._client, self.manifest, self._lab.resolver)
         # Progress goes to stderr, so that --json prints a single line on stdout.
         with open_view(is_json=False) as show:
@@ -236,5 +236,5 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     for each in result.unexpected:
         note(f"  Found, but not expected: {each}")
     for each in sorted(expected.screenshots - found.screenshots - set(result.missing)):
-        note(f"  No screenshot of {each}, because this browser cannot capture a login prompt.")
+        note(f"  Skipped the {each}, because this browser cannot capture a login prompt.")
     note(f"The inventory {'matches' if result.succeeded else 'differs from'} the expected results.")

@@ -73,10 +73,8 @@ async def run_supervised(
         await pause(backoff.next(), stop)
 
 
-async def poll(
-    step: Callable[[], Awaitable[bool]], stop: asyncio.Event, interval: timedelta = timedelta(seconds=1)
-) -> None:
-    """Call `step` repeatedly until `stop` is set. Whenever it returns False, sleep for `interval`."""
+async def poll(step: Callable[[], Awaitable[bool]], stop: asyncio.Event) -> None:
+    """Call `step` repeatedly until `stop` is set. Whenever it returns False, sleep for one second."""
     while not stop.is_set():
         if not await step():
-            await pause(interval, stop)
+            await pause(timedelta(seconds=1), stop)
