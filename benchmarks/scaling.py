@@ -11,7 +11,7 @@ second curve therefore gives all runs the same batch size.
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
 from itertools import combinations, cycle, islice
@@ -179,12 +179,12 @@ class _Bench:
         announce(f"{curve} {x:,}: {cost.line()}")
         return Point(curve, x, batches, cost)
 
-    async def measure_run_sizes(self, curve: str, batch: int, runs_by_size: Mapping[int, int]) -> list[Point]:
-        """Measure runs one at a time. `batch` is their minimum batch size."""
-        return [
-            await self.measure(curve, jobs, Load(batch, jobs), runs, concurrency=1)
-            for jobs, runs in runs_by_size.items()
-        ]
+    async def measure_run_size(self, jobs: int, runs: int) -> list[Point]:
+        """Measure `runs` runs of `jobs` jobs, one at a time, with default batches and with equal batches."""
+        default = await self.measure("run_size", jobs, Load(1, jobs), runs, concurrency=1)
+        async with _max_batch(self._pool, EQUAL_BATCH):
+            equal = await self.measure("equal_batches", jobs, Load(EQUAL_BATCH, jobs), runs, concurrency=1)
+        return [default, equal]
 
     def _cpu(self) -> dict[str, float]:
         """Return CPU seconds by process, with all scan workers under one name."""
@@ -208,10 +208,9 @@ async def measure(
     await bench.add_tenants(1, scaled(RUN_SIZES[-1]))
     await bench.measure("warm-up", 1, Load(1, scaled(WARM_UP_JOBS)), runs=1, concurrency=1)
     points.append(await bench.measure("one_job", 1, Load(1, 1), ONE_JOB_RUNS, concurrency=1))
-    sizes = {scaled(jobs): max(1, MIN_POINT_JOBS // jobs) for jobs in RUN_SIZES}
-    points += await bench.measure_run_sizes("run_size", 1, sizes)
-    async with _max_batch(pool, EQUAL_BATCH):
-        points += await bench.measure_run_sizes("equal_batches", EQUAL_BATCH, sizes)
+    # Smallest first: the target summaries of a large run are updated for minutes after it has ended.
+    for jobs in RUN_SIZES:
+        points += await bench.measure_run_size(scaled(jobs), max(1, MIN_POINT_JOBS // jobs))
     if only_run_size:
         return Scaling(points)
     for count in sorted(set(map(scaled, WORKSPACES))):
