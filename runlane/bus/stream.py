@@ -588,7 +588,7 @@ class LaneReader:
     async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
         """Await a Redis command that writes or deletes a failed event, and return whether it succeeded.
 
-        If a retry could not fix the error, this logs it and returns False. Other errors are raised.
+        A permanent error is logged, and False is returned. A temporary error is raised.
         """
         try:
             await call

@@ -148,11 +148,12 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class DnsName:
-    """A name in a test DNS zone. It points to a machine by number (`host`) or to another name (`alias`)."""
+    """A name in a test DNS zone. It resolves either to a test machine's address or to another name."""
 
     label: str
     """The name relative to the zone, or `APEX` or `WILDCARD`."""
     host: int | None = None
+    """The number that identifies the test machine."""
     alias: str | None = None
 
 

@@ -95,7 +95,7 @@ class WorkKind(Generic[PayloadT_co]):
             _KindFields.model_validate({field.name: getattr(self, field.name) for field in fields(self)})
         except ValidationError as error:
             raise InvalidInput.from_validation(
-                error, f"Invalid work kind {self.name!r:.80}.", "kind.contract"
+                error, f"The definition of work kind {self.name!r:.80} is invalid.", "kind.contract"
             ) from None
 
     @property

@@ -282,7 +282,7 @@ async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str,
 
 
 async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None:
-    """Lock the worker's upload reservation for the object `ref`. Raise `Invalid` if there is none."""
+    """Lock the row that allows a worker to upload the result file `ref`. Raise `Invalid` if it is missing."""
     statement = select(uploads.c.id).filter_by(
         object_key=ref.key, worker_id=worker_id, size_bytes=ref.size_bytes, sha256=ref.sha256
     )

@@ -295,8 +295,8 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
         )
     if failed["is_remerged"]:
         raise Conflict(
-            f"Merging the result of job '{job_id}' into the inventory has already been retried as a new job. "
-            "Check the status of the new job.",
+            f"Job '{job_id}' has already been retried, so a newer job in the same run will save its result. "
+            "Find that job with `runlane job list`.",
             code="job.remerged",
         )
     # The lock stops a sweep from deleting the result before the new attempt references it.
