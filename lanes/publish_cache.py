@@ -18,7 +18,7 @@ from runlane.events import BusEvent
 MAX_EVENTS: Final = 7_000
 """Enough for a lane that lags as far as the relay's pacing allows."""
 
-MAX_LENGTH: Final = 4_000_000
+MAX_LENGTH: Final = 12_000_000
 """Bytes of encoded events."""
 
 MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)

@@ -22,7 +22,7 @@ READ_LIMIT: Final = 3_000
 """Maximum number of events per relay iteration."""
 
 MIN_CAPACITY: Final = 1_000
-"""The relay waits for the consumers unless it may publish at least this many events."""
+"""The consumers count as lagging once fewer than this many events may be published."""
 
 BRAKE_RATIO: Final = 0.8
 """How far the slowest running consumer may lag, as a fraction of the stream's maximum length."""
@@ -88,13 +88,14 @@ class Pacer:
         """Return how many events can be published before Redis would have to delete unhandled ones.
 
         Redis deletes the oldest events when the stream reaches its maximum length. If a slow consumer has
-        held up publishing for `MAX_BRAKE_TIME`, this allows `READ_LIMIT` events regardless.
+        held up publishing for `MAX_BRAKE_TIME`, this allows `MIN_CAPACITY` events regardless.
         """
-        full = min(READ_LIMIT, self._brake_lead)
-        capacity = READ_LIMIT if bus.slowest is None else min(full, bus.slowest + self._brake_lead - last)
-        if capacity >= full or not (bus.has_more or bus.last_seq > last):
+        enough = min(MIN_CAPACITY, self._brake_lead)
+        free = READ_LIMIT if bus.slowest is None else bus.slowest + self._brake_lead - last
+        capacity = min(READ_LIMIT, free)
+        if capacity >= enough or not (bus.has_more or bus.last_seq > last):
             self._braked_since = None
-            return max(capacity, full)
+            return max(capacity, enough)
         if self._braked_since is None:
             self._braked_since = now
             log.warning("relay_braking", last=last, slowest=bus.slowest)
@@ -102,7 +103,7 @@ class Pacer:
             return capacity
         log.warning("relay_brake_timed_out", last=last, slowest=bus.slowest)
         self._braked_since = None
-        return READ_LIMIT
+        return MIN_CAPACITY
 
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
         """Return how many events may be published now: few or none if an active consumer is far behind."""

@@ -37,6 +37,9 @@ log = structlog.get_logger(__name__)
 
 RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 500
+MIN_FULL_BATCH: Final = 250
+"""A smaller batch is never taken as a sign that more events are waiting."""
+
 PACE_INTERVAL: Final = timedelta(milliseconds=20)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
@@ -235,7 +238,7 @@ class OutboxRelay:
         with self._cache.publishing():
             self._position = await self._publish(position, events)
         published = self._position.last - position.last if self._position else 0
-        self._has_backlog = published >= max(limit - outbox.MAX_BATCH_EVENTS, PUBLISH_CHUNK_SIZE)
+        self._has_backlog = published >= max(limit - outbox.MAX_BATCH_EVENTS, MIN_FULL_BATCH)
         return published
 
     async def _next_events(

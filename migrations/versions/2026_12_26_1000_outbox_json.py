@@ -18,16 +18,19 @@ SELECT b.id * 1000 + e.position AS id, b.created_at, b.workspace_id, (e.event ->
 FROM outbox_batches b, jsonb_array_elements({events}) WITH ORDINALITY AS e (event, position);
 """
 
-_COMPRESS = """
+# Changing the type resets the column's compression method. A server built without LZ4 uses a slower one.
+_CHANGE_TYPE = """
 DO $$
 DECLARE
   part regclass;
+  method text := (SELECT CASE WHEN 'lz4' = ANY (enumvals) THEN 'lz4' ELSE 'pglz' END
+                  FROM pg_settings WHERE name = 'default_toast_compression');
 BEGIN
+  PERFORM set_config('default_toast_compression', method, true);
+  ALTER TABLE outbox_batches ALTER COLUMN events TYPE json;
   FOR part IN SELECT relid FROM pg_partition_tree('outbox_batches') LOOP
-    EXECUTE format('ALTER TABLE %s ALTER COLUMN events SET COMPRESSION lz4', part);
+    EXECUTE format('ALTER TABLE %s ALTER COLUMN events SET COMPRESSION %s', part, method);
   END LOOP;
-EXCEPTION WHEN feature_not_supported THEN
-  NULL;  -- A server built without LZ4 uses its slower default method.
 END $$;
 """
 
@@ -35,6 +38,5 @@ END $$;
 def upgrade() -> None:
     # A column that a view uses cannot change its type, and dropping the view would lose its grants.
     execute(_VIEW.format(events="NULL"))
-    execute("ALTER TABLE outbox_batches ALTER COLUMN events TYPE json")
-    execute(_COMPRESS)
+    execute(_CHANGE_TYPE)
     execute(_VIEW.format(events="b.events::jsonb"))

@@ -229,7 +229,7 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     touched = []
-    for added in (3_000, 27_000):
+    for added in (2 * READ_LIMIT, 10 * READ_LIMIT):
         await write_singly(pool, workspace_id, added)
         await write_singly(pool, neighbors[0], 3)
         await conn.execute("ANALYZE outbox_batches")
@@ -241,7 +241,7 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
 async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
-    await write_singly(pool, workspace_id, 2_000)
+    await write_singly(pool, workspace_id, 2 * READ_LIMIT)
     touched = []
     for count in (1_000, 5_000):
         others = await add_workspaces(conn, count)

@@ -46,7 +46,7 @@ async def published(pool: Pool, redis: Redis, count: int) -> None:
     await until(are_there)
 
 
-async def test_busy_relay_stops_collecting_when_enough_events_are_waiting(
+async def test_busy_relay_collects_events_until_enough_are_waiting(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "BUSY_INTERVAL", timedelta(hours=1))
@@ -57,8 +57,11 @@ async def test_busy_relay_stops_collecting_when_enough_events_are_waiting(
     async with running(relay(settings)):
         await published(pool, redis, 5)
         await pool.execute(f"NOTIFY {names.OUTBOX_CHANNEL}, 'not a number'")
-        for count in (10, 20):
-            await produce(pool, [created(workspace_id) for _ in range(count)])
+        await produce(pool, [created(workspace_id) for _ in range(10)])
+        await asyncio.sleep(2 * relay_module.MAX_LINGER.total_seconds())
+        assert len(await sequences(redis)) == 5
+
+        await produce(pool, [created(workspace_id) for _ in range(20)])
         await published(pool, redis, 35)
 
 

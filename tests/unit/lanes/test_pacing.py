@@ -102,6 +102,23 @@ def test_stream_backlog_stays_short_for_a_fast_lane() -> None:
     assert simulation.last - simulation.lane <= MAX_LEAD
 
 
+@pytest.mark.parametrize("cap", [5_000, 10_000, CAP])
+def test_brake_timeout_keeps_the_unread_events_of_a_stalled_lane(cap: int) -> None:
+    pacer = Pacer(cap)
+    last = pacer.lag_limits.live
+    stalled = BusSnapshot(last, 0, None, None, True, 1, 1)
+
+    assert pacer.limit(last, stalled, 0) == 0
+    assert 0 < pacer.limit(last, stalled, MAX_BRAKE_TIME.total_seconds()) <= cap - last
+
+
+def test_paced_lane_does_not_trigger_the_brake_of_a_small_stream() -> None:
+    with structlog.testing.capture_logs() as logs:
+        Simulation(per_s=3_000, cap=5_000).run(2 * MAX_BRAKE_TIME.total_seconds())
+
+    assert [line["event"] for line in logs if line["event"] != "relay_held"] == []
+
+
 def test_lane_beyond_the_lag_limit_does_not_slow_the_relay() -> None:
     simulation = Simulation(per_s=2_000, behind=10 * CAP)
 
