@@ -50,7 +50,9 @@ _NEXT_TARGETS: Final = """
 SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
 """
 
-_HAS_MORE_TARGETS: Final = "SELECT EXISTS (SELECT FROM run_targets WHERE run_id = $1 OFFSET $2)"
+_HAS_MORE_TARGETS: Final = (
+    "SELECT true FROM run_targets WHERE run_id = $1 ORDER BY target_id OFFSET $2 LIMIT 1"
+)
 
 # There is no join with the targets: statistics rarely know a new run, and a nested loop would be quadratic.
 _JOB_COUNTS_BY_TARGET: Final = f"""
