@@ -34,7 +34,7 @@ JOBS: Final = {
 }
 """Jobs per measurement, in the order of the turns. Each measurement takes a few seconds."""
 WARM_UP: Final = 0.1
-"""The size of the unmeasured load after processes have started, relative to a measured one."""
+"""The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
 PARTS: Final = ("throughput", "latency", "recovery")
 
@@ -94,8 +94,7 @@ async def _take_turns(contenders: Contenders, options: argparse.Namespace, resul
         for system, contender in contenders.items():
             workloads = [Workload.EVENTS] if system.is_runlane else list(map(Workload, options.workloads))
             async with contender.running(workers=os.cpu_count() or 1):
-                if number == 1 or not system.is_runlane:
-                    await contender.run(Workload.WRITES, _jobs(system, WARM_UP * options.scale))
+                await contender.run(Workload.WRITES, _jobs(system, WARM_UP * options.scale))
                 for workload in workloads if "throughput" in options.only else ():
                     cost = await contender.run(workload, _jobs(system, options.scale))
                     results.rounds.setdefault(system, {}).setdefault(workload, []).append(cost)
