@@ -248,20 +248,24 @@ async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
         await wiki.request_reconciliation(session)
 
 
+# OFFSET 0 forces one lookup per slot. Without statistics for the workspace, the planner expects it to have a
+# single row, and would compare each of its documents with each slot.
 _UPDATE_STALENESS: Final = """
 WITH scored AS (
   SELECT s.id, round(1 - power(2, -least(50, greatest(0,
     extract(epoch FROM clock_timestamp() - max(d.confirmed_at)) / 86400 / ($3::jsonb ->> s.predicate)::int
   ))), 3)::float8 AS staleness
-  FROM knowledge_slots AS s
-  LEFT JOIN knowledge_claims AS c ON c.workspace_id = $1 AND c.slot_id = s.id AND s.pin IS NULL
-    AND c.superseded_at IS NULL AND c.status <> 'retracted' AND c.value = ANY(s.accepted)
-  LEFT JOIN knowledge_docs AS d ON d.workspace_id = $1 AND d.id = c.doc_id
-  WHERE s.workspace_id = $1 AND s.id = ANY($2::uuid[])
-  GROUP BY s.id
+  FROM unnest($2::uuid[]) AS wanted (id)
+  CROSS JOIN LATERAL (SELECT * FROM knowledge_slots WHERE id = wanted.id OFFSET 0) AS s
+  LEFT JOIN LATERAL (SELECT * FROM knowledge_claims
+                     WHERE workspace_id = s.workspace_id AND slot_id = s.id OFFSET 0) AS c
+    ON s.pin IS NULL AND c.superseded_at IS NULL AND c.status <> 'retracted' AND c.value = ANY(s.accepted)
+  LEFT JOIN LATERAL (SELECT * FROM knowledge_docs WHERE id = c.doc_id OFFSET 0) AS d ON d.workspace_id = $1
+  WHERE s.workspace_id = $1
+  GROUP BY s.id, s.predicate
 )
 UPDATE knowledge_slots AS s SET staleness = scored.staleness, is_stale = scored.staleness > $4
-FROM scored WHERE s.workspace_id = $1 AND s.id = scored.id AND s.staleness <> scored.staleness
+FROM scored WHERE s.id = scored.id AND s.staleness <> scored.staleness
 RETURNING s.id, old.is_stale <> new.is_stale AS is_flipped
 """
 

@@ -70,11 +70,24 @@ SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORD
 
 _LEVELS: Final = "(ARRAY['info', 'low', 'medium', 'high', 'critical'])"
 
+
+def _lookup_sql(table: str, condition: str) -> str:
+    """Return a join operand that looks up the rows of `table` once for each preceding row.
+
+    The planner expects a workspace that is newer than the statistics to have a single row, so a plain join
+    can compare all of the workspace's rows with each id. OFFSET 0 prevents that. `condition` must not compare
+    `workspace_id` with a parameter, or any index that starts with that column would look good enough.
+    """
+    return f"LATERAL (SELECT * FROM {table} WHERE {condition} OFFSET 0)"
+
+
 SYNC_MEMBERSHIP: Final = f"""
 WITH looked AS MATERIALIZED (
-  SELECT a.id, a.target_id, a.value, a.addresses, t.tags
-  FROM assets a JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
-  WHERE a.workspace_id = $1 AND a.id = ANY($2::uuid[]) AND a.gone_at IS NULL
+  SELECT a.workspace_id, a.id, a.target_id, a.value, a.addresses, t.tags
+  FROM unnest($2::uuid[]) AS wanted (id)
+  CROSS JOIN {_lookup_sql("assets", "id = wanted.id")} a
+  JOIN {_lookup_sql("targets", "id = a.target_id")} t ON t.deleted_at IS NULL
+  WHERE a.workspace_id = $1 AND a.gone_at IS NULL
 ), rules AS MATERIALIZED (
   SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])
 ), facts AS MATERIALIZED (
@@ -86,18 +99,22 @@ WITH looked AS MATERIALIZED (
   UNION ALL
   SELECT l.id, 'port', s.port::text
   FROM looked l
-  JOIN asset_services s ON s.workspace_id = $1 AND s.asset_id = l.id AND s.closed_at IS NULL
+  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+    ON s.closed_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'port')
   UNION ALL
   SELECT l.id, 'technology', lower(h.name)
   FROM looked l
-  JOIN asset_services s ON s.workspace_id = $1 AND s.asset_id = l.id AND s.closed_at IS NULL
-  JOIN technologies h ON h.workspace_id = $1 AND h.service_id = s.id AND h.gone_at IS NULL
+  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+    ON s.closed_at IS NULL
+  JOIN {_lookup_sql("technologies", "workspace_id = s.workspace_id AND service_id = s.id")} h
+    ON h.gone_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'technology')
   UNION ALL
   SELECT l.id, 'severity', least.level
   FROM looked l
-  JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = l.id AND v.{IS_OPEN}
+  JOIN {_lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
+    ON v.{IS_OPEN}
   CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.severity)]) least (level)
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
 ), matched AS MATERIALIZED (
@@ -112,10 +129,12 @@ WITH looked AS MATERIALIZED (
   JOIN target_groups g ON g.workspace_id = $1 AND g.id::text = CASE r.kind WHEN 'group' THEN r.value END
   JOIN looked l ON g.tags <> '{{}}' AND l.tags @> g.tags OR EXISTS (
     SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = l.target_id)
+), unmatched AS (
+  SELECT project_id, asset_id FROM project_assets
+  WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])
+  EXCEPT SELECT project_id, asset_id FROM matched
 ), removed AS (
-  DELETE FROM project_assets m
-  WHERE m.workspace_id = $1 AND m.asset_id = ANY($2::uuid[]) AND m.project_id = ANY($3::uuid[])
-    AND NOT EXISTS (SELECT FROM matched x WHERE x.project_id = m.project_id AND x.asset_id = m.asset_id)
+  DELETE FROM project_assets m USING unmatched x WHERE m.project_id = x.project_id AND m.asset_id = x.asset_id
   RETURNING m.project_id, m.asset_id
 ), added AS (
   INSERT INTO project_assets (workspace_id, project_id, asset_id)
@@ -128,14 +147,15 @@ UNION ALL
 SELECT project_id, asset_id, false FROM removed
 """
 
-_ASSET_ORIGINS: Final = """
+_ASSET_ORIGINS: Final = f"""
 SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
        coalesce(max(h.hops), 0)::int AS hops
 FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
-LEFT JOIN asset_services s ON s.workspace_id = $1 AND s.id = e.service_id
-JOIN assets a ON a.workspace_id = $1 AND a.id = coalesce(e.asset_id, s.asset_id)
-LEFT JOIN vulnerabilities v ON v.workspace_id = $1 AND v.id = e.finding_id
-LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)
+LEFT JOIN {_lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
+JOIN {_lookup_sql("assets", "id = coalesce(e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
+LEFT JOIN {_lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
+LEFT JOIN {_lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
+  ON h.workspace_id = $1
 GROUP BY a.id
 """
 
@@ -148,12 +168,12 @@ FOR NO KEY UPDATE SKIP LOCKED
 """
 
 # Assets older than the last rule change ($3) join because of a user's action, so their hop count is 0.
-NEXT_ASSETS: Final = """
+NEXT_ASSETS: Final = f"""
 SELECT a.id AS asset_id, h.id AS run_id,
        CASE WHEN a.created_at < $3 THEN 0 ELSE coalesce(h.hops, 0)::int END AS hops
 FROM (SELECT id, run_id, created_at FROM assets
       WHERE workspace_id = $1 AND ($2::uuid IS NULL OR id > $2) ORDER BY id LIMIT $4) a
-LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = a.run_id
+LEFT JOIN {_lookup_sql("job_histories", "id = a.run_id")} h ON h.workspace_id = $1
 ORDER BY a.id
 """
 
@@ -184,13 +204,13 @@ INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, ru
 SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
 FROM {members}
 JOIN projects p ON p.id = m.project_id
-JOIN assets a ON a.workspace_id = $1 AND a.id = m.asset_id
-JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
+JOIN {_lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
+JOIN {_lookup_sql("targets", "id = a.target_id")} t ON t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
-  AND NOT EXISTS (SELECT FROM job_histories i
-                  WHERE i.workspace_id = $1 AND i.id = m.run_id AND i.kind = '{names.IMPORT_KIND}')
+  AND NOT EXISTS (SELECT FROM {_lookup_sql("job_histories", "id = m.run_id")} i
+                  WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
 """
 
@@ -201,12 +221,13 @@ _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
 
 # Triggers without a `projects` filter are queued when the finding is merged.
 _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
-    """(
+    f"""(
   SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
-  FROM vulnerabilities v
-  JOIN project_assets m ON m.workspace_id = $1 AND m.asset_id = v.asset_id
-  LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = v.run_id
-  WHERE v.workspace_id = $1 AND v.id = ANY($3::uuid[])) m""",
+  FROM unnest($3::uuid[]) AS wanted (id)
+  CROSS JOIN {_lookup_sql("vulnerabilities", "id = wanted.id")} v
+  CROSS JOIN {_lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
+  LEFT JOIN {_lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
+  WHERE v.workspace_id = $1) m""",
     f"""AND o.entry ? 'projects'
   AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
 )

@@ -1,6 +1,9 @@
 """Inspect PostgreSQL query plans."""
 
-from runlane.db.connection import Pool
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from runlane.db.connection import Connection, Pool
 
 
 async def plan(pool: Pool, sql: str, *args: object) -> str:
@@ -9,3 +12,15 @@ async def plan(pool: Pool, sql: str, *args: object) -> str:
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
         rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)
     return "\n".join(row[0] for row in rows)
+
+
+async def count_discarded_rows(db: Pool | Connection, sql: str, *args: object) -> float:
+    """Execute a statement, and return how many rows its filters and joins examined and rejected."""
+    (explained,) = await db.fetchval(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", *args)
+    return sum(_discarded_rows(explained["Plan"]))
+
+
+def _discarded_rows(node: Mapping[str, Any]) -> Iterator[float]:
+    yield from (value * node["Actual Loops"] for name, value in node.items() if "Rows Removed" in name)
+    for child in node.get("Plans", ()):
+        yield from _discarded_rows(child)

@@ -39,20 +39,20 @@ class FindingStatus(StrEnum):
 IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
 """The SQL condition for an open finding. Prefix it with the table alias."""
 
-# Locks rows in the same order as a merge, to avoid deadlocks.
+# Locks rows in the same order as a merge, to avoid deadlocks. Counting `selected` takes all locks before the
+# first update. A join with it would compare each finding with each id if the statistics lack the workspace.
 _SET_STATUS: Final = f"""
 WITH selected AS MATERIALIZED (
-  SELECT id, status FROM vulnerabilities WHERE workspace_id = $1 AND id = ANY($2::uuid[])
+  SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND id = ANY($2::uuid[])
   ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 ), changed AS (
   UPDATE vulnerabilities v SET status = $3, missed = 0,
     resolved_at = CASE WHEN $3 = '{FindingStatus.RESOLVED}'
                        THEN coalesce(v.resolved_at, clock_timestamp()) END,
     triage = jsonb_build_object('by', $4::text, 'reason', $5::text, 'at', clock_timestamp())
-  FROM selected w
-  WHERE v.workspace_id = $1 AND v.id = w.id
+  WHERE v.workspace_id = $1 AND v.id = ANY($2::uuid[]) AND (SELECT count(*) FROM selected) > 0
     AND (v.status <> $3 OR v.triage ->> 'reason' IS DISTINCT FROM $5)
-  RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.triage ->> 'at' AS triaged_at
+  RETURNING v.id, v.asset_id, v.check_id, v.severity, old.status AS before, v.triage ->> 'at' AS triaged_at
 )
 SELECT (SELECT count(*) FROM selected) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
 """

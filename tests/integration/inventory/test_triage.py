@@ -1,5 +1,6 @@
 """Manual triage of findings: persistence across scans, events and access control."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from uuid import UUID, uuid4
@@ -8,14 +9,17 @@ import pytest
 import pytest_asyncio
 
 from lanes.tasks import summaries
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import Envelope
+from runlane.registry.inventory.triage import FindingStatus, set_finding_status
 from runlane.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START, MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -142,6 +146,25 @@ async def test_bulk_triage_is_atomic_and_emits_bulk_events(
         ("bulk_updated", None),
     ]
     assert events[2]["data"] == {"vulnerabilities": 2, "after": "accepted", "reason": "behind the firewall"}
+
+
+async def test_concurrent_triage_reports_the_status_that_it_replaced(
+    harness: MergeHarness, caller: Caller, pool: Pool
+) -> None:
+    one, _ = await list_finding_ids(caller)
+    args = (harness.workspace_id, [UUID(one)])
+
+    async with pool.acquire() as first, pool.acquire() as second:
+        async with first.transaction():
+            await set_finding_status(first, *args, FindingStatus.CONFIRMED, AuditContext())
+            waiting = asyncio.create_task(
+                set_finding_status(second, *args, FindingStatus.ACCEPTED, AuditContext())
+            )
+            await until(lambda: pool.fetchval("SELECT pg_blocking_pids($1)", second.get_server_pid()))
+        await waiting
+
+    changes = [(row["data"]["before"], row["data"]["after"]) for row in await pool.fetch(EVENTS)]
+    assert changes == [("open", "confirmed"), ("confirmed", "accepted")]
 
 
 async def test_triage_refreshes_the_target_summary(harness: MergeHarness, caller: Caller, pool: Pool) -> None:

@@ -1,6 +1,6 @@
 """Finding targets by id takes linear time, even in a workspace that the statistics do not know yet."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
@@ -10,6 +10,7 @@ from runlane.db.connection import Pool
 from runlane.registry.inventory import assets
 from runlane.registry.targets import selection
 from tests.support.factories import insert_workspace
+from tests.support.query_plans import count_discarded_rows
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # Rows are inserted without events.
 
@@ -33,28 +34,19 @@ async def add_targets(pool: Pool, workspace_id: UUID) -> list[UUID]:
     return [row["id"] for row in rows]
 
 
-def discarded_rows(node: Mapping[str, Any]) -> Iterator[float]:
-    yield from (value * node["Actual Loops"] for name, value in node.items() if "Rows Removed" in name)
-    for child in node.get("Plans", ()):
-        yield from discarded_rows(child)
-
-
 async def test_only_the_chosen_targets_are_read(pool: Pool, workspace_id: UUID) -> None:
     await add_targets(pool, workspace_id)
     await pool.execute("ANALYZE targets")
     new = await insert_workspace(pool, "new", [])
     ids = (await add_targets(pool, new))[:CHOSEN]
     source = selection.source_from_selection(selection.TargetSelection(ids))
-    statements = {
+    statements: dict[str, tuple[Any, ...]] = {
         "missing": (selection._MISSING, new, ids),
         "selection": (f"SELECT $2::int FROM ({source.query}) source", new, 0, *source.values),  # noqa: S608
         "assets": (assets._ENSURE, new, ids, None),
     }
 
-    discarded = {}
-    for name, (sql, *args) in statements.items():
-        (explained,) = await pool.fetchval(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", *args)
-        discarded[name] = sum(discarded_rows(explained["Plan"]))
+    discarded = {name: await count_discarded_rows(pool, *statement) for name, statement in statements.items()}
 
     assert max(discarded.values()) <= CHOSEN, discarded
 

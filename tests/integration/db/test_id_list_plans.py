@@ -1,0 +1,166 @@
+"""Statements that take many ids do not compare each id with each row of a newly created workspace."""
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+
+from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
+from runlane.knowledge import truth
+from runlane.projects import membership
+from runlane.registry.inventory import assets, triage
+from runlane.registry.policies import rate_limits
+from tests.support.databases import Database
+from tests.support.factories import insert_workspace
+from tests.support.query_plans import count_discarded_rows
+
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # Rows are inserted without events.
+
+ROWS = 2_000
+"""In a smaller table without statistics, every index on `workspace_id` looks equally selective."""
+CHOSEN = 100
+
+# Every asset is in two projects. It matches all rules of the project "all", and "none" has no rules.
+POPULATE = """
+WITH run AS (
+  INSERT INTO job_histories (workspace_id, name, definition)
+  SELECT $1, n || '.test', '{}' FROM generate_series(1, $2) n RETURNING id, name
+), target AS (
+  INSERT INTO targets (workspace_id, kind, value)
+  SELECT $1, 'domain', n || '.test' FROM generate_series(1, $2) n RETURNING id, value
+), asset AS (
+  INSERT INTO assets (workspace_id, target_id, run_id, value, first_seen, last_seen)
+  SELECT $1, t.id, r.id, t.value, now(), now() FROM target t JOIN run r ON r.name = t.value
+  RETURNING id, run_id
+), service AS (
+  INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+  SELECT $1, id, 443, 'tcp', now(), now() FROM asset RETURNING id
+), technology AS (
+  INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
+  SELECT $1, id, 'nginx', now(), now() FROM service
+), finding AS (
+  INSERT INTO vulnerabilities (workspace_id, asset_id, run_id, check_id, name, severity, fingerprint,
+                               first_seen, last_seen)
+  SELECT $1, id, run_id, 'check', 'Check', 'info', sha256(uuid_send(id)), now(), now() FROM asset
+), project AS (
+  INSERT INTO projects (workspace_id, name) VALUES ($1, 'all'), ($1, 'none') RETURNING id, name
+), rule AS (
+  INSERT INTO project_scopes (workspace_id, project_id, kind, value)
+  SELECT $1, id, kind, value
+  FROM project, (VALUES ('port', '443'), ('technology', 'nginx'), ('severity', 'info')) r (kind, value)
+  WHERE name = 'all'
+), member AS (
+  INSERT INTO project_assets (workspace_id, project_id, asset_id)
+  SELECT $1, p.id, a.id FROM project p, asset a
+), source AS (
+  INSERT INTO knowledge_sources (workspace_id, uri, is_fetched) VALUES ($1, 'feed', false) RETURNING id
+), doc AS (
+  INSERT INTO knowledge_docs (workspace_id, source_id, sha256, content, confirmed_at, title)
+  SELECT $1, s.id, sha256(uuid_send(t.id)), '', now() - interval '1 year', t.value FROM source s, target t
+  RETURNING id, source_id, title
+), slot AS (
+  INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state)
+  SELECT $1, value, 'severity', '', '{high}', 'agreed' FROM target RETURNING id, subject
+), claim AS (
+  INSERT INTO knowledge_claims (workspace_id, slot_id, source_id, doc_id, lineage, fingerprint, publisher,
+                                rank, method, value, title, node_id, locator, quote, status, stated_at)
+  SELECT $1, s.id, d.source_id, d.id, s.subject, '', '', 'vendor', 'record', 'high', 'Title', d.id, '', '',
+         'active', now()
+  FROM slot s JOIN doc d ON d.title = s.subject
+)
+INSERT INTO workflow_definitions (workspace_id, name, body)
+VALUES ($1, 'scan', '{"on": [{"event": "added", "projects": ["all"]}]}')
+"""
+
+
+@pytest.fixture
+def planner() -> Mapping[str, str]:
+    """Leave only nested loops, as in a queue worker or in a cached plan that expects ten ids."""
+    return {"enable_hashjoin": "off", "enable_mergejoin": "off"}
+
+
+@pytest_asyncio.fixture(params=["outdated statistics", "no statistics"])
+async def new(pool: Pool, database: Database, workspace_id: UUID, request: pytest.FixtureRequest) -> UUID:
+    """A workspace with `ROWS` rows per table that the planner does not know about."""
+    if request.param == "outdated statistics":
+        await pool.execute(POPULATE, workspace_id, ROWS)
+        async with open_connection(database.owner) as owner:
+            await owner.execute("ANALYZE")
+    new = await insert_workspace(pool, "new", [])
+    await pool.execute(POPULATE, new, ROWS)
+    return new
+
+
+async def choose(pool: Pool, workspace_id: UUID, table: str) -> list[UUID]:
+    sql = f"SELECT id FROM {table} WHERE workspace_id = $1 ORDER BY id DESC LIMIT $2"  # noqa: S608
+    return [row["id"] for row in await pool.fetch(sql, workspace_id, CHOSEN)]
+
+
+async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) -> None:
+    asset_ids, services, findings, runs, projects = [
+        await choose(pool, new, table)
+        for table in ("assets", "asset_services", "vulnerabilities", "job_histories", "projects")
+    ]
+    project_id = await pool.fetchval("SELECT id FROM projects WHERE workspace_id = $1 AND name = 'all'", new)
+    nulls = [None] * CHOSEN
+    added = ([project_id] * CHOSEN, asset_ids, runs, [0] * CHOSEN)
+    statements: dict[str, tuple[str, *tuple[object, ...]]] = {
+        "origins": (membership._ASSET_ORIGINS, new, nulls, services, findings, nulls),
+        "chunk": (membership.NEXT_ASSETS, new, None, datetime.now(UTC), CHOSEN),
+        "sync": (membership.SYNC_MEMBERSHIP, new, asset_ids, projects),
+        "asset triggers": (membership._QUEUE_ASSET_TRIGGERS, new, "added", *added),
+        "finding triggers": (membership._QUEUE_FINDING_TRIGGERS, new, "added", findings),
+    }
+
+    discarded = {name: await count_discarded_rows(pool, *statement) for name, statement in statements.items()}
+
+    assert max(discarded.values()) <= 20 * CHOSEN, discarded  # Six facts per asset meet three rules.
+
+
+async def test_triage_reads_the_findings_at_most_twice(
+    pool: Pool, database: Database, planner: Mapping[str, str], new: UUID
+) -> None:
+    args = (new, await choose(pool, new, "vulnerabilities"), triage.FindingStatus.ACCEPTED, "user", "reason")
+
+    # Row-level security adds a workspace condition, which affects the plan.
+    async with (
+        await open_pool(database.api, size=1, name="test", planner=planner) as api_pool,
+        workspace_transaction(api_pool, new) as conn,
+    ):
+        discarded = await count_discarded_rows(conn, triage._SET_STATUS, *args)
+
+    assert discarded <= 2 * ROWS
+
+
+async def test_staleness_reads_only_the_chosen_slots(pool: Pool, new: UUID) -> None:
+    args = (new, await choose(pool, new, "knowledge_slots"), {"severity": 30}, truth.STALE_ABOVE)
+
+    assert await count_discarded_rows(pool, truth._UPDATE_STALENESS, *args) <= CHOSEN
+
+
+async def test_name_lookups_read_only_the_chosen_targets(pool: Pool, new: UUID) -> None:
+    targets = await choose(pool, new, "targets")
+
+    assert await count_discarded_rows(pool, assets._KNOWN_NAMES, new, targets, 10) <= CHOSEN
+    assert await count_discarded_rows(pool, rate_limits._NAMES, new, targets) <= CHOSEN
+
+
+async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UUID) -> None:
+    other = await insert_workspace(pool, "other", [])
+    await pool.execute(POPULATE, other, 1)
+    asset_ids, services, findings, projects, slots = [
+        await choose(pool, other, table)
+        for table in ("assets", "asset_services", "vulnerabilities", "projects", "knowledge_slots")
+    ]
+    statements: list[tuple[str, *tuple[object, ...]]] = [
+        (membership._ASSET_ORIGINS, asset_ids, services, findings, [None]),
+        (membership._QUEUE_FINDING_TRIGGERS, "added", findings),
+        (membership.SYNC_MEMBERSHIP, asset_ids, projects),
+        (truth._UPDATE_STALENESS, slots, {"severity": 30}, truth.STALE_ABOVE),
+    ]
+
+    for sql, *args in statements:
+        assert not await pool.fetch(sql, workspace_id, *args)
+        assert await pool.fetch(sql, other, *args)
