@@ -22,7 +22,7 @@ REDIS_VARIABLE: Final = "PEER_REDIS_URL"
 TEMPORAL_VARIABLE: Final = "PEER_TEMPORAL_ADDRESS"
 
 EVENTS_PER_JOB: Final = 4
-"""As many as a Runlane job records."""
+"""A job of the Runlane registry records five."""
 POOL_SIZE: Final = 10
 HOLD_S: Final = 600
 
