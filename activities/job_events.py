@@ -7,7 +7,7 @@ from typing import TypedDict, TypeVar
 from uuid import UUID
 
 from runlane.core import names
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, Leaf, copy_envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, EventTemplate, Leaf, TemplatedEvent, envelope
 from runlane.events.payloads import scanning
 from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
@@ -16,7 +16,7 @@ _JOB = EVENT_CATALOG.job
 JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)
 
 
-def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope]:
+def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope | TemplatedEvent]:
     """Build an event, such as `job.completed` or `job.failed`, for each job attempt in `decisions`.
 
     If the job will be retried, the event's `due_at` is `now` plus the retry delay.
@@ -32,7 +32,7 @@ class _JobFields(TypedDict):
     attempt: int
 
 
-def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
+def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope | TemplatedEvent:
     job, transition, error = decision.attempt, decision.transition, decision.error
     if transition.verb is JobVerb.COMPLETE:
         return _build_completed_event(job, decision.summary)
@@ -58,24 +58,24 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
             return _wrap(_JOB.released, released, job)
 
 
-def _build_completed_event(job: OpenAttempt, summary: dict[str, object]) -> Envelope:
+def _build_completed_event(job: OpenAttempt, summary: dict[str, object]) -> TemplatedEvent:
     counts = _count(summary, "read"), _count(summary, "rejected"), _count(summary, "new")
     template = _build_completed_template(
         job.workspace_id, job.run_id, job.step_id, job.tool_id, job.attempt, counts
     )
-    return copy_envelope(template, names.job_subject(job.job_id), job.attempt, job_id=job.job_id)
+    return TemplatedEvent(template, (job.job_id,))
 
 
 @lru_cache
 def _build_completed_template(
     workspace_id: UUID, run_id: UUID, step_id: str, tool_id: str, attempt: int, counts: tuple[int, int, int]
-) -> Envelope:
+) -> EventTemplate:
     read, rejected, new = counts
     fields = _JobFields(job_id=TEMPLATE_ID, run_id=run_id, step_id=step_id, tool_id=tool_id, attempt=attempt)
     payload = scanning.JobCompleted(**fields, records=read - rejected, quarantined=rejected, new=new)
-    return envelope(
-        _JOB.completed, payload, workspace_id=workspace_id, subject=names.job_subject(TEMPLATE_ID)
-    )
+    subject = names.job_subject(TEMPLATE_ID)
+    example = envelope(_JOB.completed, payload, workspace_id=workspace_id, subject=subject)
+    return EventTemplate(example, ("job_id",), attempt)
 
 
 def _wrap(leaf: Leaf[JobPayloadT], payload: JobPayloadT, job: OpenAttempt) -> Envelope:

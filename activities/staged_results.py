@@ -70,7 +70,7 @@ class LargeList:
 
 
 class LargeRecords(LazyRecords):
-    """The valid scan records in a large JSON list. To save memory, they are parsed anew on each iteration.
+    """The valid scan records in a large JSON list. To save memory, they are parsed again on each iteration.
 
     Calling `len` or `count` parses the whole list, unless it has already been iterated to the end.
     """

@@ -24,6 +24,7 @@ from redis.exceptions import OutOfMemoryError
 from lanes.publish_cache import CachedEvents, PublishCache
 from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
+from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.errors import Defect
@@ -38,7 +39,7 @@ log = structlog.get_logger(__name__)
 RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 500
 MIN_FULL_BATCH: Final = 250
-"""A smaller batch is never taken as a sign that more events are waiting."""
+"""The relay skips its pause between batches only after a full batch of at least this many events."""
 
 PACE_INTERVAL: Final = timedelta(milliseconds=20)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
@@ -53,10 +54,10 @@ one publishes immediately.
 
 BUSY_EVENTS: Final = 500
 BUSY_INTERVAL: Final = timedelta(milliseconds=350)
-"""The time from the start of a batch of at least `BUSY_EVENTS` to the next, unless the batch was full."""
+"""The time between the starts of two batches, if the first has at least `BUSY_EVENTS` but is not full."""
 
 READY_EVENTS: Final = 2_000
-"""Either delay ends early when this many new events are waiting."""
+"""The pause between two batches ends early when this many new events are waiting."""
 
 HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
 MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
@@ -238,7 +239,7 @@ class OutboxRelay:
         with self._cache.publishing():
             self._position = await self._publish(position, events)
         published = self._position.last - position.last if self._position else 0
-        self._has_backlog = published >= max(limit - outbox.MAX_BATCH_EVENTS, MIN_FULL_BATCH)
+        self._has_backlog = published >= max(limit - MAX_BATCH_EVENTS, MIN_FULL_BATCH)
         return published
 
     async def _next_events(
@@ -374,9 +375,16 @@ def _validate(events: Sequence[BusEvent]) -> bool:
     # To save time, events with the same type and attributes are checked only once.
     is_valid = True
     checked: set[tuple[object, ...]] = set()
+    shape: tuple[object, ...] = ()
+    previous = None
     for event in events:
         envelope = event.envelope
-        shape = (envelope.type, *envelope.attributes.items())
+        if (
+            previous is None
+            or envelope.attributes is not previous.attributes
+            or envelope.type != previous.type
+        ):
+            shape, previous = (envelope.type, *envelope.attributes.items()), envelope
         if shape in checked and envelope.subject and envelope.subject.isprintable():
             continue
         try:

@@ -1,4 +1,4 @@
-"""Leave enough room on the pages of `jobs` and `job_attempts` for HOT updates.
+"""Leave enough free space on the pages of `jobs` and `job_attempts` for HOT updates.
 
 A claim writes the third version of a job, often before the first can be pruned. An attempt triples in size
 when it is staged and finalized. About a third of these updates used to move the row and write index entries.

@@ -11,34 +11,33 @@ Source: event bridge specification, "Publishing".
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from asyncpg.pgproto import pgproto
 from sqlalchemy import update
 
-from runlane.bus.counters import OVERSIZED_EVENTS, SWALLOWED_EVENTS, UNKNOWN_EVENTS
+from runlane.bus.counters import SWALLOWED_EVENTS
+from runlane.bus.outbox_rows import MAX_BATCH_EVENTS, NewRow, build_rows, to_events
 from runlane.core import names, tracing
 from runlane.core.errors import TooLarge, UnknownEvent
 from runlane.db import query
-from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.locks import RELAY_ITERATION, try_lock
 from runlane.db.tables import bus_state
-from runlane.events import BusEvent, Envelope, require_publishable
-from runlane.events.sizes import MAX_DATA_BYTES, is_too_large
+from runlane.events import BusEvent, Envelope, TemplatedEvent
 
 PARTITION_DAYS_AHEAD: Final = 7
+ROWS_PER_INSERT: Final = 100
+
 INSERT_CHUNK: Final = 1_000
+"""The number of events that a bulk action should build and insert at a time."""
 
-MAX_BATCH_EVENTS: Final = 100
-"""Events per row. Lookups by sequence rely on this bound, so lowering it requires splitting existing rows."""
-
-MAX_BATCH_LENGTH: Final = 262_144
-"""Characters of JSON at which a row is full, so that reading one event never decompresses much more."""
+MAX_READ_LENGTH: Final = 8_000_000
+"""Characters of JSON that one call reads from the outbox, to limit memory use when events are large."""
 
 BEST_EFFORT_TIMEOUT_S: Final = 2.0
 
@@ -56,37 +55,32 @@ MIN_WORKSPACE_ID: Final = UUID(int=0)
 # Unlike jsonb, json accepts NUL characters, which would break the view `outbox`. The cast rejects them.
 _INSERT: Final = r"""
 WITH written AS (
-  INSERT INTO outbox_batches (workspace_id, size, types, events)
-  SELECT b.workspace_id, b.size, string_to_array(b.types, ' '),
-    CASE WHEN strpos(b.events, E'\\u0000') > 0 THEN b.events::jsonb::json ELSE b.events::json END
-  FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[])
-    WITH ORDINALITY AS b (workspace_id, size, types, events, ordinal)
+  INSERT INTO outbox_batches (workspace_id, size, length, types, events, template_fields, template_ids)
+  SELECT b.workspace_id, b.size, b.length, string_to_array(b.types, ' '),
+    CASE WHEN strpos(b.events, E'\\u0000') > 0 THEN b.events::jsonb::json ELSE b.events::json END,
+    string_to_array(b.fields, ' '), string_to_array(b.ids, ' ')::uuid[]
+  FROM unnest($1::uuid[], $2::int[], $3::int[], $4::text[], $5::text[], $6::text[], $7::text[])
+    WITH ORDINALITY AS b (workspace_id, size, length, types, events, fields, ids, ordinal)
   ORDER BY b.ordinal
 )
-SELECT pg_notify($5, $6) WHERE $5::text IS NOT NULL
+SELECT pg_notify($8, $9) WHERE $8::text IS NOT NULL
 """
 
 _TRACEPARENTS: Final = """
-SELECT wanted.sequence, b.events -> (wanted.sequence - b.first_seq)::int -> 3 ->> 'traceparent'
+SELECT wanted.sequence,
+  b.events -> CASE WHEN b.template_fields IS NULL THEN (wanted.sequence - b.first_seq)::int ELSE 0 END
+    -> 3 ->> 'traceparent'
 FROM unnest($2::bigint[]) AS wanted (sequence) CROSS JOIN LATERAL (
-  SELECT last_seq - size + 1 AS first_seq, events FROM outbox_batches
+  SELECT last_seq - size + 1 AS first_seq, events, template_fields FROM outbox_batches
   WHERE workspace_id = $1 AND last_seq >= wanted.sequence ORDER BY last_seq LIMIT 1
 ) AS b
 WHERE b.first_seq <= wanted.sequence
 """
 
 
-@dataclass(slots=True)
-class _NewBatch:
-    """Encoded events of one workspace that will be stored together in one `outbox_batches` row."""
-
-    workspace_id: UUID
-    types: set[str] = field(default_factory=set)
-    events: list[str] = field(default_factory=list)
-    length: int = 0
-
-
-async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
+async def insert(
+    conn: Connection, events: Sequence[Envelope | TemplatedEvent], *, notify: bool = True
+) -> None:
     """Insert events into the outbox in order, to be published after the transaction commits.
 
     Call this only after the transaction has written or locked a row. Otherwise the events may be published
@@ -101,15 +95,10 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: boo
         UnknownEvent: An event type is not in the catalog.
         TooLarge: `event.too_large`. None of the events is written.
     """
-    for name in {e.type for e in envelopes}:
-        _require_publishable(name)
-    traceparent = tracing.current_traceparent()
-    trace = {"traceparent": traceparent} if traceparent else {}
-    texts = [_encode(e, trace) for e in envelopes]
-    for start in range(0, len(envelopes), INSERT_CHUNK):
-        chunk = slice(start, start + INSERT_CHUNK)
+    rows = build_rows(events, tracing.current_traceparent())
+    for start in range(0, len(rows), ROWS_PER_INSERT):
         # PostgreSQL delivers identical notifications of a transaction only once.
-        await _insert(conn, envelopes[chunk], texts[chunk], len(envelopes) if notify else None)
+        await _insert(conn, rows[start : start + ROWS_PER_INSERT], len(events) if notify else None)
 
 
 async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
@@ -133,45 +122,16 @@ async def get_traceparents(conn: Connection, workspace_id: UUID, sequences: Sequ
     return {sequence: text for sequence, text in rows if text}
 
 
-def _require_publishable(name: str) -> None:
-    try:
-        require_publishable(name)
-    except UnknownEvent as error:
-        UNKNOWN_EVENTS.record(name, reason=error.detail)
-        raise
-
-
-def _encode(envelope: Envelope, trace: dict[str, str]) -> str:
-    attributes = {**envelope.attributes, **trace}
-    event_id = envelope.id if type(envelope.id) is UUID else str(envelope.id)  # orjson rejects subclasses.
-    text = encode_json((event_id, envelope.type, envelope.subject, attributes, envelope.data))
-    if is_too_large(text) and is_too_large(encode_json(envelope.data)):
-        OVERSIZED_EVENTS.record(envelope.type)
-        detail = f"The data of event '{envelope.type}' exceeds {MAX_DATA_BYTES} bytes. Use a smaller payload."
-        raise TooLarge(detail, code="event.too_large")
-    return text
-
-
-async def _insert(
-    conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str], announced_count: int | None
-) -> None:
-    batches: list[_NewBatch] = []
-    batch = None
-    for envelope, text in zip(envelopes, texts, strict=True):
-        if batch is None or batch.workspace_id != envelope.workspace_id:
-            batch = _NewBatch(envelope.workspace_id)
-            batches.append(batch)
-        batch.types.add(envelope.type)
-        batch.events.append(text)
-        batch.length += len(text)
-        if len(batch.events) == MAX_BATCH_EVENTS or batch.length >= MAX_BATCH_LENGTH:
-            batch = None
+async def _insert(conn: Connection, rows: Sequence[NewRow], announced_count: int | None) -> None:
     await conn.execute(
         _INSERT,
-        [b.workspace_id for b in batches],
-        [len(b.events) for b in batches],
-        [" ".join(b.types) for b in batches],
-        [f"[{','.join(b.events)}]" for b in batches],
+        [row.workspace_id for row in rows],
+        [row.size for row in rows],
+        [row.length for row in rows],
+        [" ".join(row.types) for row in rows],
+        [f"[{','.join(row.events)}]" for row in rows],
+        [" ".join(row.template_fields) or None for row in rows],
+        [" ".join(row.template_ids) or None for row in rows],
         None if announced_count is None else names.OUTBOX_CHANNEL,
         str(announced_count),
     )
@@ -270,7 +230,7 @@ class Watermark:
             self.last_id, self._required_xmin, self._writers_ended = self._candidate_id, None, False
 
 
-_COLUMNS: Final = "last_seq, workspace_id, occurred_at, events"
+_COLUMNS: Final = "last_seq, workspace_id, occurred_at, events, template_fields, template_ids"
 
 _SNAPSHOT: Final = """
 SELECT b.last_seq,
@@ -290,7 +250,7 @@ FROM bus_state b
 # The row comparison forces the workspace index regardless of statistics. With the id index, each lookup for a
 # workspace with few events would scan the whole backlog.
 _WORKSPACE_BACKLOG: Final = """
-SELECT created_at, id, workspace_id, size FROM outbox_batches
+SELECT created_at, id, workspace_id, size, length FROM outbox_batches
 WHERE (workspace_id, id) > (w.id, (SELECT id FROM window_end)) AND workspace_id <= w.id AND last_seq IS NULL
 ORDER BY workspace_id, id
 """
@@ -301,7 +261,7 @@ ORDER BY workspace_id, id
 # would always come first. Among the chosen rows, short queues are numbered ahead of large batches.
 _ASSIGN_SEQUENCES: Final = f"""
 WITH oldest AS MATERIALIZED (
-  SELECT created_at, id, workspace_id, size FROM outbox_batches
+  SELECT created_at, id, workspace_id, size, length FROM outbox_batches
   WHERE last_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
 ), window_end AS MATERIALIZED (
   SELECT max(id) AS id, count(*) = $1 AS is_full FROM oldest
@@ -318,9 +278,10 @@ WITH oldest AS MATERIALIZED (
   FROM (TABLE oldest UNION ALL TABLE behind) each
 ), chosen AS MATERIALIZED (
   SELECT * FROM (
-    SELECT *, sum(size) OVER (ORDER BY turn, workspace_id <= $4, workspace_id) AS place FROM seen
+    SELECT *, sum(size) OVER turns AS place, sum(length) OVER turns AS total_length FROM seen
+    WINDOW turns AS (ORDER BY turn, workspace_id <= $4, workspace_id)
   ) ranked
-  WHERE place <= $1 OR place = size
+  WHERE place <= $1 AND total_length <= {MAX_READ_LENGTH} OR place = size
 ), left_over AS (
   SELECT min(id) AS id FROM oldest WHERE id NOT IN (SELECT id FROM chosen)
 ), served AS (
@@ -349,9 +310,12 @@ WITH start AS (
 ), range AS (
   SELECT sequence AS first, least($2, sequence + $3 - 1) AS last FROM start
 )
-SELECT {_COLUMNS} FROM outbox_batches
-WHERE last_seq BETWEEN (SELECT first FROM range) AND (SELECT last FROM range) + {MAX_BATCH_EVENTS}
-  AND last_seq - size < (SELECT last FROM range)
+SELECT {_COLUMNS} FROM (
+  SELECT {_COLUMNS}, sum(length) OVER (ORDER BY last_seq) - length AS length_before FROM outbox_batches
+  WHERE last_seq BETWEEN (SELECT first FROM range) AND (SELECT last FROM range) + {MAX_BATCH_EVENTS}
+    AND last_seq - size < (SELECT last FROM range)
+) selected
+WHERE length_before < {MAX_READ_LENGTH}
 ORDER BY last_seq
 """
 
@@ -384,7 +348,7 @@ async def assign_sequences(
 
     For fairness, events are taken from each workspace in turn, starting with the next workspace after
     `after_workspace`. Each workspace's events keep their order. Only outbox rows with ids above `after_id`
-    are searched.
+    are searched. Fewer events are taken if they would exceed `MAX_READ_LENGTH`.
 
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
     None if another process is assigning numbers.
@@ -401,7 +365,7 @@ async def assign_sequences(
     await conn.execute(
         "UPDATE bus_state SET last_seq = $1, updated_at = clock_timestamp()", rows[-1]["last_seq"]
     )
-    events = [event for row in rows for event in _to_events(row)]
+    events = [event for row in rows for event in to_events(row)]
     summary = rows[0]
     return SequencedBatch(
         before, events, summary["none_left_to"], summary["is_complete"], summary["served_to"]
@@ -409,10 +373,13 @@ async def assign_sequences(
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:
-    """Read up to `limit` events with sequence numbers from `first` to `last` inclusive."""
+    """Read up to `limit` events with sequence numbers from `first` to `last` inclusive.
+
+    Large events end the result early, at about `MAX_READ_LENGTH`.
+    """
     # Uses the index outbox_by_sequence.
     rows = await conn.fetch(_READ_RANGE, first, last, limit)
-    return [event for row in rows for event in _to_events(row) if first <= event.sequence <= last][:limit]
+    return [event for row in rows for event in to_events(row) if first <= event.sequence <= last][:limit]
 
 
 async def get_event_id(conn: Connection, number: int) -> UUID | None:
@@ -441,12 +408,3 @@ async def begin_epoch(conn: Connection, base: int) -> int:
 async def ensure_partitions(conn: Connection) -> int:
     """Create the outbox table's partitions for today and the coming days. Return how many were missing."""
     return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
-
-
-def _to_events(row: Record) -> Iterator[BusEvent]:
-    events, workspace_id, time = row["events"], row["workspace_id"], row["occurred_at"]
-    first = row["last_seq"] - len(events) + 1
-    for sequence, (event_id, name, subject, attributes, data) in enumerate(events, first):
-        # The driver's subclass of UUID parses and formats ten times faster.
-        envelope = Envelope(pgproto.UUID(event_id), name, workspace_id, subject, data, attributes)
-        yield BusEvent(envelope, sequence, time)

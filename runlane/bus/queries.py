@@ -12,7 +12,8 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus.outbox import MAX_BATCH_EVENTS, UNSEQUENCED_EVENTS
+from runlane.bus.outbox import UNSEQUENCED_EVENTS
+from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection

@@ -118,8 +118,6 @@ HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
 """Environment variable that identifies a handler process and its descendants."""
 
 _EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1").bytes
-_UUID_HASH_BITS: Final = 0xFFFFFFFF_FFFF_0FFF_3FFF_FFFFFFFFFFFF
-_UUID_VERSION_5: Final = 0x00000000_0000_5000_8000_000000000000  # Includes the variant (RFC 9562).
 
 
 def validate_resource_name(name: str) -> None:
@@ -296,6 +294,14 @@ def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
     The same arguments always give the same id. If an event can legitimately recur for one subject, pass a
     different `ordinal` each time, such as the job's attempt number.
     """
-    # Equal to `uuid.uuid5`, in two thirds of the time.
-    digest = sha1(_EVENT_NAMESPACE + f"{event_type}/{subject}/{ordinal}".encode(), usedforsecurity=False)
-    return UUID(int=int.from_bytes(digest.digest()[:16]) & _UUID_HASH_BITS | _UUID_VERSION_5)
+    return UUID(int=int.from_bytes(event_id_bytes(event_type, subject, ordinal)))
+
+
+def event_id_bytes(event_type: str, subject: str, ordinal: int | str) -> bytearray:
+    """Return `event_id(...).bytes` without the cost of creating a `UUID`."""
+    # Equal to `uuid.uuid5`, but faster. Source: RFC 9562, section 5.5.
+    name = f"{event_type}/{subject}/{ordinal}".encode()
+    value = bytearray(sha1(_EVENT_NAMESPACE + name, usedforsecurity=False).digest()[:16])
+    value[6] = value[6] & 0x0F | 0x50  # Version 5.
+    value[8] = value[8] & 0x3F | 0x80  # The standard variant.
+    return value

@@ -34,6 +34,8 @@ class ValkeyServer(EmbeddedServer):
             "appendfsync everysec",
             "auto-aof-rewrite-min-size 256mb",  # At the default of 64, a busy stream is rewritten constantly.
             'save ""',
+            # The default of 4kb fragments the heap, which costs a third more CPU time without jemalloc.
+            "stream-node-max-bytes 32kb",
             "maxmemory-policy noeviction",
             "set-proc-title no",  # Adoption identifies the server by its command line.
             "daemonize no",

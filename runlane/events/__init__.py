@@ -4,7 +4,7 @@ This package does no I/O.
 """
 
 from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, find_leaf, require_publishable
-from runlane.events.envelope import TEMPLATE_ID, Actor, Envelope, copy_envelope, envelope
+from runlane.events.envelope import TEMPLATE_ID, Actor, Envelope, EventTemplate, TemplatedEvent, envelope
 from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
@@ -24,11 +24,12 @@ __all__ = [
     "BusEvent",
     "Envelope",
     "EventPolicy",
+    "EventTemplate",
     "Lane",
     "Leaf",
     "Redaction",
     "Severity",
-    "copy_envelope",
+    "TemplatedEvent",
     "envelope",
     "find_leaf",
     "is_subscribed",

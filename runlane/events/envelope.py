@@ -1,7 +1,7 @@
 """Construction of events for the outbox table. An "envelope" is an event's payload plus its metadata."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -18,7 +18,7 @@ ATTRIBUTE_NAME: Final = re.compile(r"[a-z0-9]{1,20}")
 """Grammar of CloudEvents attribute names (full match). Source: CloudEvents 1.0.2, Naming Conventions."""
 
 TEMPLATE_ID: Final = UUID(int=0)
-"""Stands for the ids of a template event that `copy_envelope` replaces."""
+"""The placeholder for the ids that differ between the events of an `EventTemplate`."""
 
 _SUBJECT: Final = re.compile(r"[\x21-\x7e]{1,256}")
 
@@ -104,26 +104,62 @@ def envelope(
     )
 
 
-def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **ids: UUID | None) -> Envelope:
-    """Copy an event, changing its subject (the resource that it is about). Faster than building a new event.
+@dataclass(frozen=True, slots=True, eq=False)
+class EventTemplate:
+    """The common content of many events that differ only in ids, such as the `job.created` events of a step.
 
-    Keyword arguments, such as `job_id=...`, replace fields of the payload. The payload is not validated or
-    redacted again, and its nested data is shared with `template`. The copy gets a new id, as in `envelope`.
+    Using a template is much faster than building each event, because the payload is validated, redacted and
+    stored only once.
+
+    Attributes:
+        envelope: An example event with `TEMPLATE_ID` in its subject and in each of `fields`.
+        fields: The payload fields that differ between events. The first one also ends the subject.
+        ordinal: See the function `envelope`.
 
     Raises:
-        Defect: The subject is invalid, or a keyword argument names a field that the payload lacks.
+        Defect: `envelope` lacks `TEMPLATE_ID` in one of those places.
     """
-    _check_subject(template.type, subject)
-    data = template.data.copy()
-    for name, value in ids.items():
-        data[name] = None if value is None else str(value)
-    if len(data) != len(template.data):
-        raise Defect(
-            f"Cannot set {sorted(data.keys() - template.data.keys())}: the payload of event "
-            f"'{template.type}' has no such fields."
-        )
-    event_id = names.event_id(template.type, subject, ordinal)
-    return Envelope(event_id, template.type, template.workspace_id, subject, data, template.attributes)
+
+    envelope: Envelope
+    fields: tuple[str, ...]
+    ordinal: int | str = 0
+
+    def __post_init__(self) -> None:
+        example, placeholder = self.envelope, str(TEMPLATE_ID)
+        values = {example.data.get(name) for name in self.fields}
+        if values != {placeholder} or not example.subject.endswith(placeholder):
+            raise Defect(
+                f"The template for '{example.type}' must have TEMPLATE_ID in the payload fields "
+                f"{list(self.fields)} and at the end of its subject."
+            )
+
+    @property
+    def subject_prefix(self) -> str:
+        """The subject without its id, such as `job/`."""
+        return self.envelope.subject.removesuffix(str(TEMPLATE_ID))
+
+    def format_ids(self, ids: Sequence[UUID | None]) -> list[str]:
+        """Return one event's ids as text. Raise `Defect` unless there is exactly one for each field."""
+        texts = [str(value) for value in ids if value is not None]
+        if not len(ids) == len(texts) == len(self.fields):
+            raise Defect(f"Event '{self.envelope.type}' needs one id for each of {self.fields}, not {ids}.")
+        return texts
+
+
+class TemplatedEvent(NamedTuple):
+    """An event given as a template and one id for each of the template's `fields`."""
+
+    template: EventTemplate
+    ids: tuple[UUID, ...]
+
+    def expand(self) -> Envelope:
+        """Return the event that the function `envelope` would build for these ids."""
+        template, example = self.template, self.template.envelope
+        values = template.format_ids(self.ids)
+        subject = template.subject_prefix + values[0]
+        event_id = names.event_id(example.type, subject, template.ordinal)
+        data = example.data | dict(zip(template.fields, values, strict=True))
+        return Envelope(event_id, example.type, example.workspace_id, subject, data, example.attributes)
 
 
 def _check_subject(event_type: str, subject: str) -> None:

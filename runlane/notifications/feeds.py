@@ -13,7 +13,7 @@ from uuid import UUID
 
 import orjson
 
-from runlane.bus.outbox import MAX_BATCH_EVENTS
+from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
 from runlane.events.digests import get_severity, severities_from

@@ -23,7 +23,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
 from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
@@ -274,7 +274,9 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
     )
 
 
-def _build_created_events(step: Record, rows: Sequence[Record]) -> list[Envelope]:
+def _build_created_events(step: Record, rows: Sequence[Record]) -> list[TemplatedEvent]:
+    has_assets = step["fans_out"] != FanOut.TARGETS
+    fields = ("job_id", "target_id", "asset_id") if has_assets else ("job_id", "target_id")
     payload = JobCreated(
         job_id=TEMPLATE_ID,
         run_id=step["run_id"],
@@ -283,19 +285,9 @@ def _build_created_events(step: Record, rows: Sequence[Record]) -> list[Envelope
         attempt=0,
         category=step["category"],
         target_id=TEMPLATE_ID,
-        asset_id=TEMPLATE_ID,
+        asset_id=TEMPLATE_ID if has_assets else None,
     )
     subject = names.job_subject(TEMPLATE_ID)
-    template = envelope(
-        EVENT_CATALOG.job.created, payload, workspace_id=step["workspace_id"], subject=subject
-    )
-    return [
-        copy_envelope(
-            template,
-            names.job_subject(row["id"]),
-            job_id=row["id"],
-            target_id=row["target_id"],
-            asset_id=row["asset_id"],
-        )
-        for row in rows
-    ]
+    example = envelope(EVENT_CATALOG.job.created, payload, workspace_id=step["workspace_id"], subject=subject)
+    template = EventTemplate(example, fields)
+    return [TemplatedEvent(template, row[: len(fields)]) for row in rows]

@@ -26,7 +26,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
 from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.inventory.assets import list_known_names
@@ -350,18 +350,17 @@ async def _build_result(
     return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)
 
 
-def _build_started_event(row: Record, worker_id: UUID) -> Envelope:
-    job_id, attempt = row["id"], row["attempt"]
+def _build_started_event(row: Record, worker_id: UUID) -> TemplatedEvent:
     template = _build_started_template(
-        row["workspace_id"], row["run_id"], row["step_id"], row["tool_id"], attempt, worker_id
+        row["workspace_id"], row["run_id"], row["step_id"], row["tool_id"], row["attempt"], worker_id
     )
-    return copy_envelope(template, names.job_subject(job_id), attempt, job_id=job_id)
+    return TemplatedEvent(template, (row["id"],))
 
 
 @lru_cache
 def _build_started_template(
     workspace_id: UUID, run_id: UUID, step_id: str, tool_id: str, attempt: int, worker_id: UUID
-) -> Envelope:
+) -> EventTemplate:
     payload = JobStarted(
         job_id=TEMPLATE_ID,
         run_id=run_id,
@@ -371,7 +370,8 @@ def _build_started_template(
         worker_id=worker_id,
     )
     subject = names.job_subject(TEMPLATE_ID)
-    return envelope(EVENT_CATALOG.job.started, payload, workspace_id=workspace_id, subject=subject)
+    example = envelope(EVENT_CATALOG.job.started, payload, workspace_id=workspace_id, subject=subject)
+    return EventTemplate(example, ("job_id",), attempt)
 
 
 async def attach_secrets(

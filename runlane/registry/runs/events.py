@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
 from runlane.events.payloads.automation import ProjectRun
 from runlane.events.payloads.inventory import TargetScanPayload
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
@@ -154,14 +154,13 @@ async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> 
     return [row for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
 
 
-def _build_scan_events(run: Record, targets: list[Record]) -> list[Envelope]:
+def _build_scan_events(run: Record, targets: list[Record]) -> list[TemplatedEvent]:
     leaves = EVENT_CATALOG.target.scan
-    run_id = str(run["run_id"])
 
     @cache
-    def build_template(reason: str | None) -> Envelope:
+    def build_template(reason: str | None) -> EventTemplate:
         ended = leaves.failed if reason else leaves.completed
-        return envelope(
+        example = envelope(
             leaves.started if run["is_start"] else ended,
             TargetScanPayload(target_id=TEMPLATE_ID, run_id=run["run_id"], reason=reason),
             workspace_id=run["workspace_id"],
@@ -169,12 +168,9 @@ def _build_scan_events(run: Record, targets: list[Record]) -> list[Envelope]:
             cause=CAUSE_RUN,
             hops=run["hops"],
         )
+        return EventTemplate(example, ("target_id",), str(run["run_id"]))
 
-    events = []
-    for row in targets:
-        template, target_id = build_template(_describe_failures(row)), row["target_id"]
-        events.append(copy_envelope(template, names.target_subject(target_id), run_id, target_id=target_id))
-    return events
+    return [TemplatedEvent(build_template(_describe_failures(row)), (row["target_id"],)) for row in targets]
 
 
 def _describe_failures(counts: Record) -> str | None:

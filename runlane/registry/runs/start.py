@@ -106,21 +106,24 @@ class StartedRun:
 
 # The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
 # OFFSET 0 forces one lookup per target, whatever the statistics say.
+# Returns the number of targets, and the number of addresses in those that are CIDR ranges.
 _INSERT_TARGETS = """
-{cte}INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
-SELECT $1::uuid, $2::uuid, source.target_id, NOT EXISTS (
-  SELECT FROM assets a
-  WHERE a.workspace_id = $1 AND a.target_id = source.target_id
-    AND a.value = (SELECT t.value FROM targets t WHERE t.id = source.target_id AND t.kind <> 'cidr')
-  OFFSET 0)
-FROM ({query}) source LIMIT {limit} + 1
-"""
-
-_COUNT_ADDRESSES = """
-SELECT coalesce(sum(1::bigint << (CASE family(t.value::cidr) WHEN 4 THEN 32 ELSE 128 END
-                                  - masklen(t.value::cidr))), 0)
-FROM run_targets r JOIN targets t ON t.id = r.target_id AND t.kind = 'cidr'
-WHERE r.run_id = $1
+WITH {cte}chosen AS MATERIALIZED (
+  SELECT source.target_id, t.kind, t.value FROM ({query}) source
+  LEFT JOIN LATERAL (SELECT kind, value FROM targets WHERE id = source.target_id OFFSET 0) t ON true
+  LIMIT {limit} + 1
+), inserted AS (
+  INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
+  SELECT $1::uuid, $2::uuid, c.target_id, NOT EXISTS (
+    SELECT FROM assets a
+    WHERE a.workspace_id = $1 AND a.target_id = c.target_id AND a.value = c.value AND c.kind <> 'cidr'
+    OFFSET 0)
+  FROM chosen c
+)
+SELECT count(*), coalesce(sum(
+  1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))
+) FILTER (WHERE kind = 'cidr'), 0)
+FROM chosen
 """
 
 _INSERT_STEPS = """
@@ -264,16 +267,16 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     if missing := await find_missing_targets(conn, request.workspace_id, request.target_ids):
         raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
-    cte = f"WITH dequeued AS ({source.cte})\n" if source.cte else ""
+    cte = f"dequeued AS ({source.cte}), " if source.cte else ""
     statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS)
-    count = await query.execute(conn, statement, request.workspace_id, run_id, *source.values)
+    ((count, addresses),) = await conn.fetch(statement, request.workspace_id, run_id, *source.values)
     if not count:
         detail = "The run has no targets. Specify a target, or a group or tag that matches one."
         raise Invalid(detail, code=NO_TARGET, fields={"targets": detail})
     if count > MAX_TARGETS:
         detail = f"The run has more than {MAX_TARGETS} targets. Split it into several runs."
         raise Invalid(detail, code="run.too_large", fields={"targets": detail})
-    if (addresses := await conn.fetchval(_COUNT_ADDRESSES, run_id)) > MAX_ADDRESSES:
+    if addresses > MAX_ADDRESSES:
         detail = (
             f"The run's CIDR targets contain {addresses} addresses. "
             f"Split them into runs of at most {MAX_ADDRESSES} addresses."

@@ -12,6 +12,7 @@ import pytest_asyncio
 from lanes.relays import outbox
 from lanes.relays.backpressure import READ_LIMIT
 from runlane.bus import outbox as bus_outbox
+from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent
 from runlane.workspaces import service as workspace_service
@@ -96,7 +97,7 @@ async def test_backlog_does_not_delay_other_workspaces(
 
     events = await Sequencer(conn).next_batch(500)
 
-    assert 500 - bus_outbox.MAX_BATCH_EVENTS < len(events) <= 500
+    assert 500 - MAX_BATCH_EVENTS < len(events) <= 500
     found = by_workspace(events)
     assert {tenant: len(found[tenant]) for tenant in neighbors} == dict.fromkeys(
         neighbors, CREATION_EVENTS + 5

@@ -13,8 +13,9 @@ from runlane.events import (
     Actor,
     BusEvent,
     Envelope,
+    EventTemplate,
     Redaction,
-    copy_envelope,
+    TemplatedEvent,
     envelope,
     use_redaction,
 )
@@ -62,27 +63,28 @@ def created(job_id: UUID, asset_id: UUID | None, ordinal: int = 0) -> Envelope:
 
 
 @pytest.mark.parametrize("mode", Redaction)
-@pytest.mark.parametrize("asset_id", [None, WORKSPACE])
-def test_copy_equals_the_event_built_directly(mode: Redaction, asset_id: UUID | None) -> None:
+def test_templated_event_equals_the_event_built_directly(mode: Redaction) -> None:
     use_redaction(mode)
     try:
-        template = created(TEMPLATE_ID, TEMPLATE_ID)
-        copy = copy_envelope(template, SUBJECT, 3, job_id=JOB, asset_id=asset_id)
+        template = EventTemplate(created(TEMPLATE_ID, TEMPLATE_ID), ("job_id", "asset_id"), ordinal=3)
+        event = TemplatedEvent(template, (JOB, WORKSPACE)).expand()
 
-        assert copy == created(JOB, asset_id, 3)
-        assert template == created(TEMPLATE_ID, TEMPLATE_ID)
-        assert "hunter2" not in str(copy)
+        assert event == created(JOB, WORKSPACE, 3)
+        assert template.envelope == created(TEMPLATE_ID, TEMPLATE_ID)
+        assert "hunter2" not in str(event)
     finally:
         use_redaction(Redaction.PRECISE)
 
 
-def test_copy_rejects_an_unknown_field_and_an_invalid_subject() -> None:
-    template = created(TEMPLATE_ID, None)
+@pytest.mark.parametrize("fields", [(), ("job_id", "worker_id"), ("job_id", "asset_id"), ("run_id",)])
+def test_template_rejects_fields_without_the_placeholder(fields: tuple[str, ...]) -> None:
+    with pytest.raises(Defect, match="TEMPLATE_ID"):
+        EventTemplate(created(TEMPLATE_ID, None), fields)
 
-    with pytest.raises(Defect, match="worker_id"):
-        copy_envelope(template, SUBJECT, worker_id=JOB)
-    with pytest.raises(Defect, match="Invalid subject"):
-        copy_envelope(template, "job/a b")
+
+def test_template_rejects_a_subject_without_the_placeholder() -> None:
+    with pytest.raises(Defect, match="subject"):
+        EventTemplate(created(JOB, TEMPLATE_ID), ("asset_id",))
 
 
 def test_data_is_plain_json() -> None:
