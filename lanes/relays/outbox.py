@@ -24,7 +24,6 @@ from redis.exceptions import OutOfMemoryError
 from lanes.publish_cache import CachedEvents, PublishCache
 from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
-from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.errors import Defect
@@ -38,9 +37,6 @@ log = structlog.get_logger(__name__)
 
 RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 500
-MIN_FULL_BATCH: Final = 250
-"""The relay skips its pause between batches only after a full batch of at least this many events."""
-
 PACE_INTERVAL: Final = timedelta(milliseconds=20)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
@@ -128,7 +124,7 @@ class OutboxRelay:
         self._publisher = publisher
         self._cache = cache or PublishCache()
         self._pacer = Pacer(cap)
-        self._has_backlog = False
+        self._has_backlog = False  # Whether events were waiting that did not fit into the latest batch.
         self._wake = asyncio.Event()
         self._announced_events = 0  # An estimate of the events recorded since the latest batch began.
         self._batch_ready = asyncio.Event()
@@ -239,7 +235,7 @@ class OutboxRelay:
         with self._cache.publishing():
             self._position = await self._publish(position, events)
         published = self._position.last - position.last if self._position else 0
-        self._has_backlog = published >= max(limit - MAX_BATCH_EVENTS, MIN_FULL_BATCH)
+        self._has_backlog &= published > 0
         return published
 
     async def _next_events(
@@ -251,7 +247,9 @@ class OutboxRelay:
         may then be outdated, so the caller must find the end of the Redis stream again.
         """
         if bus.last_seq > position.last:
-            return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
+            events = await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
+            self._has_backlog = position.last + len(events) < bus.last_seq or bus.has_more
+            return events
         if not bus.has_more:
             return []
         async with self._conn.transaction():
@@ -265,6 +263,7 @@ class OutboxRelay:
             return None
         self._watermark.observe_batch(sequenced)
         self._workspace_cursor = sequenced.workspace_cursor
+        self._has_backlog = not sequenced.is_complete or len(sequenced.events) > limit
         return sequenced.events[:limit]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:

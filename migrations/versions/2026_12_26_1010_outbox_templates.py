@@ -13,6 +13,8 @@ ALTER TABLE outbox_batches
   ADD COLUMN length integer NOT NULL DEFAULT 0,
   ADD COLUMN template_fields text[],
   ADD COLUMN template_ids uuid[] STORAGE EXTERNAL;  -- Random ids cannot be compressed.
+COMMENT ON COLUMN outbox_batches.events IS
+  'One [id, type, subject, attributes, data] array per event, or one template: see template_fields.';
 COMMENT ON COLUMN outbox_batches.length IS 'Characters of JSON in all events, or 0 if unknown.';
 COMMENT ON COLUMN outbox_batches.template_fields IS
   'If events holds a single template, the payload fields that differ. The first one also ends the subject.';

@@ -5,7 +5,7 @@ A row holds consecutive events of one workspace, in one of two formats:
 - Usually, the column `events` has one `[id, type, subject, attributes, data]` array per event.
 - If the events share an `EventTemplate`, `events` has only the template, with a null id and a subject that
   lacks its id. `template_fields` names the payload fields that differ. For each event, `template_ids` lists
-  the event's id and then the values of those fields. This format takes a tenth of the space.
+  the event's id and then the values of those fields. This format is smaller and faster to encode.
 
 The view `outbox` decodes both formats in SQL.
 """

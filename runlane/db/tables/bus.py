@@ -25,7 +25,7 @@ outbox_batches = table(
     created_at(),
     required("workspace_id", sa.Uuid),
     required("types", ARRAY(sa.Text)),  # The distinct event types.
-    required("events", JSON),  # One [id, type, subject, extension attributes, data] array per event.
+    required("events", JSON),  # One [id, type, subject, attributes, data] array per event, or one template.
     required("occurred_at", Timestamp, default=NOW),
     nullable("last_seq", sa.BigInteger),  # Bus position of the last event, assigned by the leading relay.
     required("size", sa.Integer, default="1"),  # The number of events.

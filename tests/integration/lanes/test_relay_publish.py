@@ -65,6 +65,19 @@ async def test_busy_relay_collects_events_until_enough_are_waiting(
         await published(pool, redis, 35)
 
 
+async def test_backlog_of_large_events_is_published_without_pauses(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LINGER_PER_EVENT", "MAX_LINGER"):
+        monkeypatch.setattr(relay_module, name, timedelta(hours=1))
+    data: dict[str, object] = {"text": "x" * 200_000}
+    count = outbox.MAX_READ_LENGTH // 200_000 + 5
+    await produce(pool, [created(workspace_id)._replace(data=data) for _ in range(count)])
+
+    async with running(relay(settings)):
+        await published(pool, redis, count)
+
+
 async def test_events_are_published_in_insertion_order(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
