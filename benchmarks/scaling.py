@@ -40,8 +40,8 @@ WORKSPACES: Final = (1, 10, 100, 1_000)
 WORKERS: Final = (1, 2, 4, 8)
 MAX_GROWTH: Final = 1.25
 """The limit for the ratio of the CPU per job of two runs."""
-MIN_POINT_JOBS: Final = 10_000
-"""Smaller runs are repeated until they add up to this many jobs."""
+MIN_POINT_JOBS: Final = 30_000
+"""Smaller runs are repeated until they add up to this many jobs, which averages out the machine's noise."""
 WARM_UP_JOBS: Final = 6_000
 """Enough to reach the code and the query plans of large steps."""
 EQUAL_BATCH: Final = 100
