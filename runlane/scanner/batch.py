@@ -187,7 +187,11 @@ class ProbeBatch(ToolBatch):
         return child
 
     def _cancel_job(self, job_id: str) -> None:
-        now = self._pending_cancels[job_id] = self._loop.time()
+        now = self._loop.time()
+        if self._child is None:  # The next process never receives the job, so it will not confirm anything.
+            log.info("job_dropped", job_id=job_id, after_ms=0)
+        else:
+            self._pending_cancels[job_id] = now
         self._tracker.on_cancel(job_id, now)
         self._send_cancel(job_id)
 

@@ -273,6 +273,17 @@ async def test_child_confirms_cancellation(launcher: Launcher) -> None:
     assert [line["job_id"] for line in lines if line["event"] == "job_dropped"] == ["j1"]
 
 
+async def test_job_cancelled_before_the_child_starts_is_logged_as_dropped(launcher: Launcher) -> None:
+    batch = ProbeBatch(launcher, spec(2), lambda: None)
+
+    with structlog.testing.capture_logs() as lines:
+        assert batch.cancel("j1", 1)
+        await batch.run()
+
+    assert [line["job_id"] for line in lines if line["event"] == "job_dropped"] == ["j1"]
+    assert outcomes(batch.take_finished()) == {"j0": Outcome.COMPLETED}
+
+
 async def test_cancel_of_another_attempt_changes_nothing(launcher: Launcher) -> None:
     batch = ProbeBatch(launcher, spec(1, {"sleep_ms": 100}), lambda: None)
     running = asyncio.create_task(batch.run())
