@@ -49,6 +49,8 @@ BATCH_SIZE: Final = 200
 
 BACKFILL_BATCH_SIZE: Final = 500
 CACHED_BATCH_SIZE: Final = 3_000
+MIN_SPLIT_SIZE: Final = 100
+"""The number of cached events from which a single relevant one is worth a transaction of its own."""
 
 IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
@@ -117,8 +119,8 @@ class LaneConsumer(ABC):
         self._pending_cursor: str | None = None  # None once all inherited pending entries have been read.
 
     @abstractmethod
-    async def _process_batch(self, position: LanePosition) -> HandledBatch:
-        """Read and handle one batch of events.
+    async def _process_batch(self, position: LanePosition, max_new: int | None = None) -> HandledBatch:
+        """Read and handle one batch of events. `max_new` lowers the number of new entries to read.
 
         The caller must be in a transaction and hold the lock that keeps other processes from running this
         consumer.
@@ -193,10 +195,16 @@ class LaneConsumer(ABC):
         if cached is None or position.read_seq < self._isolate_until:
             return None
         events = [event for event in cached.events if event.envelope.type in self._accepted_types]
-        # The failure of a single event counts as an attempt, so its entry must be pending for the retry.
-        if len(events) == 1 or not await self._reader.can_skip(cached.entry_ids[0], cached.entry_ids[-1]):
+        # The failure of a single event counts as an attempt, so its entry must be pending for the retry. It
+        # is therefore read from Redis, and many irrelevant events around it are skipped separately.
+        if len(events) == 1 and len(cached.events) < MIN_SPLIT_SIZE:
             return None
-        if events and (limit := await self._sink.get_batch_limit(self._conn, events)) < len(events):
+        if not await self._reader.can_skip(cached.entry_ids[0], cached.entry_ids[-1]):
+            return None
+        if len(events) == 1 and events[0] is cached.events[0]:
+            return await self._process_batch(position, max_new=1)
+        limit = await self._sink.get_batch_limit(self._conn, events) if len(events) > 1 else 0
+        if limit < len(events):
             if limit == 1:
                 return None
             count = events[limit].sequence - position.read_seq - 1

@@ -25,9 +25,9 @@ ISOLATION_BATCH_SIZE: Final = 20
 
 
 class OrderedConsumer(LaneConsumer):
-    async def _process_batch(self, position: LanePosition) -> HandledBatch:
+    async def _process_batch(self, position: LanePosition, max_new: int | None = None) -> HandledBatch:
         """Read and handle the next batch of events, starting directly after the last one handled."""
-        entries, is_new = await self._read_entries(position)
+        entries, is_new = await self._read_entries(position, max_new or BATCH_SIZE)
         messages = await self._classify(entries)
         old = [message for message in messages if message.sequence <= position.last_seq]
         fresh = [message for message in messages if message.sequence > position.last_seq]
@@ -47,7 +47,7 @@ class OrderedConsumer(LaneConsumer):
                 self._pending_cursor = "0"
         return HandledBatch(old + done.messages, done.attempted)
 
-    async def _read_entries(self, position: LanePosition) -> tuple[list[StreamEntry], bool]:
+    async def _read_entries(self, position: LanePosition, max_new: int) -> tuple[list[StreamEntry], bool]:
         """Read unacknowledged stream entries or, if there are none, new ones. Return `(entries, is_new)`."""
         if self._pending_cursor is not None:
             is_isolating = position.last_seq < self._isolate_until
@@ -55,7 +55,7 @@ class OrderedConsumer(LaneConsumer):
             if pending:
                 return pending, False
             self._pending_cursor = None
-        return await self._reader.read_new(BATCH_SIZE), True
+        return await self._reader.read_new(max_new), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
         """Recover the events missing between the last handled event and the one just read from Redis.

@@ -37,12 +37,12 @@ RETRY_POLL_INTERVAL: Final = timedelta(seconds=5)
 class UnorderedConsumer(LaneConsumer):
     _next_poll_at = 0.0
 
-    async def _process_batch(self, position: LanePosition) -> HandledBatch:
+    async def _process_batch(self, position: LanePosition, max_new: int | None = None) -> HandledBatch:
         position = await self._advance_position(position)
         retries = await self._read_retries()
         # Finish the entries that a previous instance left unacknowledged before reading new ones.
         is_full = bool(retries) and self._pending_cursor is not None
-        read = [] if is_full else await self._reader.read_new(base.BATCH_SIZE - len(retries))
+        read = [] if is_full else await self._reader.read_new(max_new or base.BATCH_SIZE - len(retries))
         messages = retries + await self._classify(read)
         messages.sort(key=lambda message: message.sequence)
         if not messages:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from datetime import timedelta
+from unittest.mock import AsyncMock, Mock
 from uuid import UUID
 
 import pytest
@@ -10,8 +11,10 @@ import pytest_asyncio
 from redis.asyncio import Redis
 
 from lanes import publish_cache
-from lanes.consumer.base import MAX_ATTEMPTS, LaneConsumer
+from lanes.consumer import base
+from lanes.consumer.base import MAX_ATTEMPTS, MIN_SPLIT_SIZE, LaneConsumer
 from lanes.consumer.counters import LaneCounters
+from lanes.consumer.entries import classify_entry
 from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.unordered import UnorderedConsumer
@@ -145,6 +148,37 @@ async def test_failing_cached_event_is_retried_and_dead_lettered(bus: Harness, w
     assert bus.handled_ids() == [event.id for event in events if event is not events[2]]
     (letter,) = await bus.pool.fetch("SELECT event_id, attempts FROM dead_letters")
     assert tuple(letter) == (events[2].id, MAX_ATTEMPTS)
+
+
+@pytest.mark.parametrize("before", [0, 1, MIN_SPLIT_SIZE])
+async def test_only_the_single_relevant_event_among_many_is_read_from_the_stream(
+    bus: Harness, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, before: int
+) -> None:
+    events = [created(workspace_id) for _ in range(before + MIN_SPLIT_SIZE)]
+    events.insert(before, relevant := cancelled(workspace_id))
+    await bus.publish(events)
+    classify = Mock(wraps=classify_entry)
+    monkeypatch.setattr(base, "classify_entry", classify)
+
+    await bus.consume(len(events))
+
+    assert (bus.handled_ids(), classify.call_count) == ([relevant.id], 1)
+    assert (bus.counters.counts["acked"], bus.counters.counts["skipped"]) == (1, len(events) - 1)
+
+
+async def test_single_failing_event_among_many_gets_exactly_its_attempts(
+    bus: Harness, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = [created(workspace_id) for _ in range(2 * MIN_SPLIT_SIZE)]
+    events.insert(MIN_SPLIT_SIZE, failing := cancelled(workspace_id))
+    await bus.publish(events)
+    handle = AsyncMock(side_effect=ValueError("no"))
+    monkeypatch.setattr(bus.sink, "handle", handle)
+
+    await bus.consume(len(events))
+
+    (letter,) = await bus.pool.fetch("SELECT event_id, attempts FROM dead_letters")
+    assert (*letter, handle.call_count) == (failing.id, MAX_ATTEMPTS, MAX_ATTEMPTS)
 
 
 async def test_events_are_not_repeated_if_the_group_was_not_moved(
