@@ -20,20 +20,26 @@ SHARE_RECHECK_S: Final = 300.0
 """Recheck interval for a step at its cap. One of its own batches usually ends sooner."""
 
 # OFFSET 0 makes each check stop at the first match in its batch, instead of reading all dispatched jobs.
+# Counting the running batches reads every job of the unclaimed ones, so it is done only when the cap applies.
 _USAGE = f"""
+WITH batches AS MATERIALIZED (
+  SELECT id, workspace_id = $2 AS is_own FROM dispatches
+  WHERE task_queue = $1 AND closed_at IS NULL AND id <> ALL($4::uuid[])
+), others AS MATERIALIZED (
+  SELECT EXISTS (SELECT FROM batches d WHERE NOT d.is_own AND EXISTS (
+    SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
+    OFFSET 0)) AS wait
+)
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
         WHERE w.scope = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
           AND $3 = ANY(w.toolsets)) AS slots,
        (SELECT shared_slot_share FROM workspaces WHERE id = $2)::float8 AS share,
-       count(*) FILTER (WHERE d.workspace_id = $2)::int AS dispatched,
-       count(*) FILTER (WHERE d.workspace_id = $2 AND EXISTS (
+       (SELECT count(*) FROM batches WHERE is_own)::int AS dispatched,
+       CASE WHEN others.wait THEN (SELECT count(*) FROM batches d WHERE d.is_own AND EXISTS (
          SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {IN_PROGRESS}
-         OFFSET 0))::int AS running,
-       coalesce(bool_or(d.workspace_id <> $2 AND EXISTS (
-         SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
-         OFFSET 0)), false) AS others_wait
-FROM dispatches d
-WHERE d.task_queue = $1 AND d.closed_at IS NULL AND d.id <> ALL($4::uuid[])
+         OFFSET 0))::int END AS running,
+       others.wait AS others_wait
+FROM others
 """
 
 
@@ -45,8 +51,8 @@ class SharedUsage:
     share: float
     dispatched: int
     """The workspace's open batches."""
-    running: int
-    """The open batches that a worker has claimed."""
+    running: int | None
+    """The open batches that a worker has claimed. They are counted only if `others_wait` is true."""
     others_wait: bool
     """Another workspace has a batch that no worker has claimed."""
 
@@ -60,7 +66,7 @@ class SharedUsage:
 
     @property
     def may_claim(self) -> bool:
-        return not self.others_wait or self.running < self.max_slots
+        return self.running is None or self.running < self.max_slots
 
     @property
     def capacity(self) -> int | None:
