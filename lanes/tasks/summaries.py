@@ -18,7 +18,10 @@ POLL_INTERVAL: Final = timedelta(seconds=2)
 SLEEP_RATIO: Final = 4
 """Ratio of sleep time to work time, which bounds the load caused by a large, constantly changing target."""
 
-PAGE_SIZE: Final = 50
+PAGE_SIZE: Final = 200
+"""Targets per recount. With fewer, the transactions cost more than counting small targets does."""
+
+SNAPSHOT_PAGE_SIZE: Final = 50
 
 
 async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
@@ -51,7 +54,7 @@ async def refresh_stale(pool: Pool) -> int:
         if not await try_lock(conn, SUMMARIES):
             return 0
         refreshed = await summaries.refresh_stale(conn, PAGE_SIZE)
-        snapshots = await daily.take_snapshots(conn, PAGE_SIZE)
+        snapshots = await daily.take_snapshots(conn, SNAPSHOT_PAGE_SIZE)
     if snapshots:
         log.info("snapshots_taken", workspaces=snapshots)
     return refreshed
