@@ -120,7 +120,6 @@ async def _scaling(session: Session, *, only_run_size: bool = False) -> list[Bou
     curves = await scaling.measure(
         session.platform, session.pool, session.client, session.options.scale, only_run_size=only_run_size
     )
-    announce(curves.describe_spread())
     session.details |= curves.as_document()
     return curves.bounds()
 

@@ -1,9 +1,11 @@
 """The time, CPU and WAL that a load costs, up to the moment when every lane has consumed its events."""
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final, Self
 
+import asyncpg
 import psutil
 
 from benchmarks.waiting import wait_until
@@ -12,6 +14,11 @@ from runlane.db.connection import Pool
 from runlane.events import Lane
 
 _WAL_POSITION = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint"
+
+_SUMMARIES_ARE_CURRENT: Final = """
+SELECT NOT EXISTS (SELECT FROM pending_summary_runs)
+  AND NOT EXISTS (SELECT FROM target_summaries WHERE stale_since IS NOT NULL)
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +33,17 @@ class Cost:
     """Used meanwhile by everything else on the machine."""
     wal_bytes: int
     """Written by the whole PostgreSQL server, including full-page images."""
+
+    @classmethod
+    def total(cls, costs: Sequence[Self]) -> Self:
+        """Add up measurements of the same processes."""
+        return cls(
+            sum(cost.jobs for cost in costs),
+            round(sum(cost.seconds for cost in costs), 4),
+            {name: round(sum(cost.cpu_s[name] for cost in costs), 3) for name in costs[0].cpu_s},
+            round(sum(cost.other_cpu_s for cost in costs), 3),
+            sum(cost.wal_bytes for cost in costs),
+        )
 
     @property
     def jobs_per_s(self) -> float:
@@ -79,6 +97,21 @@ async def is_drained(pool: Pool) -> bool:
 async def wait_until_drained(pool: Pool, began: float | None = None) -> None:
     """See `wait_until` for `began`."""
     await wait_until(lambda: is_drained(pool), began)
+
+
+async def wait_for_summaries(pool: Pool) -> None:
+    """Wait for the background recount of target summaries, which would burden the next measurement."""
+    await wait_until(lambda: pool.fetchval(_SUMMARIES_ARE_CURRENT))
+
+
+async def vacuum(url: str) -> None:
+    """Do the work that autovacuum would otherwise do during the next measurement."""
+    conn = await asyncpg.connect(url)
+    try:
+        await conn.execute("SET client_min_messages = error")
+        await conn.execute("VACUUM ANALYZE")
+    finally:
+        await conn.close()
 
 
 def _machine_busy_s() -> float:

@@ -25,7 +25,8 @@ _SKIP_COMMAND = "UPDATE commands SET done_at = clock_timestamp() WHERE done_at I
 class Load:
     """A run of `steps` × `jobs_per_step` no-op jobs in batches of `batch`."""
 
-    batch: int
+    batch: int | None
+    """None leaves the batch size to the default settings."""
     jobs_per_step: int
     steps: int = 1
     sleep_ms: int = 0
@@ -99,7 +100,8 @@ async def start(
         started = await start_run(conn, request)
         await conn.execute(_SKIP_COMMAND, names.run_workflow_id(started.run_id))
     limits = platform.settings.dispatch_limits
-    limits.min_batch_size = load.batch
+    if load.batch is not None:
+        limits.min_batch_size = limits.max_batch_size = load.batch
     await start_run_workflow(client, RunToStart(started.run_id, workspace_id, "bench", "bench"), limits)
     return started.run_id
 

@@ -3,25 +3,23 @@
 The installation has default settings, and its only scan workers are shared by all workspaces. The curves over
 workspaces and workers fix the batch size, which would otherwise shrink as slots are added.
 
-Run sizes are measured twice. By default, a small run is spread over the worker slots in small batches, and
-each batch has a fixed cost. That makes small runs dearer per job, which could hide growth in large ones. The
-second curve therefore gives all runs the same batch size.
+Run sizes are measured in alternating rounds, because a shared machine's speed drifts by more than the
+differences between them.
 """
 
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from itertools import combinations, cycle, islice
+from itertools import cycle, islice
 from typing import Final, Self
 from uuid import UUID
 
 from temporalio.client import Client
 
 from benchmarks import cpu, registry
-from benchmarks.cost import Cost, measure_cost, wait_until_drained
+from benchmarks.cost import Cost, measure_cost, vacuum, wait_for_summaries, wait_until_drained
 from benchmarks.installation import announce
 from benchmarks.publishing import Document, describe_origin, markdown_table
 from benchmarks.registry import Load
@@ -31,7 +29,6 @@ from runlane.cli.platform import SERVER_ONLY_VARIABLES, Platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
 from runlane.embedded.processes import ProcessSpec
-from runlane.tools import TOOLS
 from runlane.workspaces import api_keys
 from runlane.workspaces.service import WorkspacePolicy, create_workspace, update_policy
 
@@ -40,11 +37,12 @@ WORKSPACES: Final = (1, 10, 100, 1_000)
 WORKERS: Final = (1, 2, 4, 8)
 MAX_GROWTH: Final = 1.25
 """The limit for the ratio of the CPU per job of two runs."""
-MIN_POINT_JOBS: Final = 30_000
+MIN_POINT_JOBS: Final = 20_000
 """Smaller runs are repeated until they add up to this many jobs, which averages out the machine's noise."""
+ROUNDS: Final = 3
+"""Rounds over the run sizes. Each point is the total of all rounds."""
 WARM_UP_JOBS: Final = 6_000
 """Enough to reach the code and the query plans of large steps."""
-EQUAL_BATCH: Final = 100
 ONE_JOB_RUNS: Final = 20
 
 SMALL_RUN_JOBS: Final = 10
@@ -58,7 +56,6 @@ WAIT_MS: Final = 500
 
 CURVES: Final = {
     "run_size": ("One run of no-op jobs", "Jobs in the run"),
-    "equal_batches": (f"One run of no-op jobs in batches of {EQUAL_BATCH}", "Jobs in the run"),
     "one_job": ("The fixed cost of a run: one run of one job at a time", "Jobs in the run"),
     "workspaces": (
         f"Runs of one batch of {SMALL_RUN_JOBS} no-op jobs, {CONCURRENT_RUNS} at a time",
@@ -81,6 +78,12 @@ class Point:
     batches: int
     cost: Cost
 
+    @classmethod
+    def total(cls, points: Sequence[Self]) -> Self:
+        """Add up repeated measurements of one point."""
+        batches, costs = sum(point.batches for point in points), [point.cost for point in points]
+        return cls(points[0].curve, points[0].x, batches, Cost.total(costs))
+
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
@@ -100,22 +103,9 @@ class Scaling:
         return asdict(self)
 
     def bounds(self) -> list[Bound]:
-        growth = max(larger / smaller for smaller, larger in combinations(self._costs("run_size"), 2))
-        ratios = {"CPU per job ÷ that of a smaller run, at worst": growth}
-        if costs := self._costs("equal_batches"):
-            ratios["highest ÷ lowest CPU per job, with equal batches"] = max(costs) / min(costs)
-        return [Bound(name, ratio, MAX_GROWTH, False, "×") for name, ratio in ratios.items()]
-
-    def describe_spread(self) -> str:
-        """State how much dearer the smallest run is with default batches. This has no bound."""
-        costs = self._costs("run_size")
-        return (
-            f"With default batches, a job of the smallest run costs {costs[0] / min(costs):.2f} times as "
-            "much CPU as one of the cheapest run."
-        )
-
-    def _costs(self, curve: str) -> list[float]:
-        return [point.cost.cpu_ms_per_job for point in self.points if point.curve == curve]
+        costs = [point.cost.cpu_ms_per_job for point in self.points if point.curve == "run_size"]
+        name = "highest ÷ lowest CPU per job, by run size"
+        return [Bound(name, max(costs) / min(costs), MAX_GROWTH, False, "×")]
 
 
 class _Bench:
@@ -179,12 +169,18 @@ class _Bench:
         announce(f"{curve} {x:,}: {cost.line()}")
         return Point(curve, x, batches, cost)
 
-    async def measure_run_size(self, jobs: int, runs: int) -> list[Point]:
-        """Measure `runs` runs of `jobs` jobs, one at a time, with default batches and with equal batches."""
-        default = await self.measure("run_size", jobs, Load(1, jobs), runs, concurrency=1)
-        async with _max_batch(self._pool, EQUAL_BATCH):
-            equal = await self.measure("equal_batches", jobs, Load(EQUAL_BATCH, jobs), runs, concurrency=1)
-        return [default, equal]
+    async def measure_run_sizes(self, runs_by_size: Mapping[int, int]) -> list[Point]:
+        """Measure runs of each size, one run at a time."""
+        points = []
+        for jobs, runs in runs_by_size.items():
+            await self.settle()
+            points.append(await self.measure("run_size", jobs, Load(None, jobs), runs, concurrency=1))
+        return points
+
+    async def settle(self) -> None:
+        """Finish the background work that earlier runs have left."""
+        await wait_for_summaries(self._pool)
+        await vacuum(self._platform.settings.database_url)
 
     def _cpu(self) -> dict[str, float]:
         """Return CPU seconds by process, with all scan workers under one name."""
@@ -206,13 +202,15 @@ async def measure(
     await platform.stack.stop_process("scan")
     await bench.add_workers(1)
     await bench.add_tenants(1, scaled(RUN_SIZES[-1]))
-    await bench.measure("warm-up", 1, Load(1, scaled(WARM_UP_JOBS)), runs=1, concurrency=1)
+    await bench.measure("warm-up", 1, Load(None, scaled(WARM_UP_JOBS)), runs=1, concurrency=1)
+    await bench.settle()
     points.append(await bench.measure("one_job", 1, Load(1, 1), ONE_JOB_RUNS, concurrency=1))
-    # Smallest first: the target summaries of a large run are updated for minutes after it has ended.
-    for jobs in RUN_SIZES:
-        points += await bench.measure_run_size(scaled(jobs), max(1, MIN_POINT_JOBS // jobs))
+    runs_by_size = {scaled(jobs): max(1, MIN_POINT_JOBS // jobs) for jobs in RUN_SIZES}
+    rounds = [await bench.measure_run_sizes(runs_by_size) for _ in range(ROUNDS)]
+    points += [Point.total(same_size) for same_size in zip(*rounds, strict=True)]
     if only_run_size:
         return Scaling(points)
+    await bench.settle()
     for count in sorted(set(map(scaled, WORKSPACES))):
         await bench.add_tenants(count, SMALL_RUN_JOBS)
         load, runs = Load(SMALL_RUN_JOBS, SMALL_RUN_JOBS), max(count, scaled(MIN_SMALL_RUNS))
@@ -226,15 +224,6 @@ async def measure(
     return Scaling(points)
 
 
-@asynccontextmanager
-async def _max_batch(pool: Pool, size: int) -> AsyncIterator[None]:
-    """Limit the no-op tool's batches to `size` jobs in steps of any size."""
-    statement = "UPDATE tools SET max_batch = $1, large_max_batch = $2 WHERE id = 'noop'"
-    await pool.execute(statement, size, size)
-    yield
-    await pool.execute(statement, TOOLS["noop"].max_batch, TOOLS["noop"].large_max_batch)
-
-
 def tables(document: Document) -> str:
     scaling = Scaling.from_document(document)
     parts = []
@@ -242,7 +231,7 @@ def tables(document: Document) -> str:
         header = (variable, "Jobs/s", "Jobs per batch", "CPU ms per job", "Cores in use", "Busiest, in cores")
         if rows := [_row(point) for point in scaling.points if point.curve == curve]:
             parts += [f"**{title}**", markdown_table(header, rows)]
-    parts += [bounds_table(scaling.bounds()), scaling.describe_spread(), describe_origin(document)]
+    parts += [bounds_table(scaling.bounds()), describe_origin(document)]
     return "\n\n".join(parts)
 
 

@@ -22,7 +22,6 @@ LOADS: Final = (Load(1, 500), Load(25, 5_000, steps=2), Load(100, 10_000))
 WARM_UP: Final = Load(25, 500)
 BARE_ACTIVITIES: Final = 1_000
 SCAN_SLOTS: Final = 128
-"""Enough concurrent batches for 500 jobs to be dispatched individually."""
 
 FLOORS: Final = {1: 0.3, 25: 4.0, 100: 7.0}
 """The minimum throughput relative to bare activities, by batch size."""
@@ -36,6 +35,7 @@ class Result:
 
     def bound(self) -> Bound:
         batch, ratio = self.measured.load.batch, self.measured.cost.jobs_per_s / self.bare_per_s
+        assert batch is not None
         return Bound(f"batch {batch}, drained ÷ bare", ratio, FLOORS[batch], True, "×")
 
     def summary(self) -> Document:

@@ -307,6 +307,13 @@ class Settings(BaseSettings):
     dispatch_min_batch_size: int = Field(
         1, ge=1, le=100, description="Minimum jobs per batch when enough are due. Raise it for throughput."
     )
+    dispatch_max_batch_size: int = Field(
+        100,
+        ge=1,
+        le=100,
+        description="Maximum jobs per batch. It overrides any minimum, and a tool's own limit may be lower. "
+        "Lower it to run fewer jobs at once in each worker slot.",
+    )
     max_open_shards: int = Field(4, ge=1, le=50, description="Maximum concurrent shards per step.")
 
     # Event bus and integrations
@@ -553,6 +560,7 @@ class Settings(BaseSettings):
             budget=self.dispatch_max_per_workflow,
             open_shards=self.max_open_shards,
             min_batch_size=self.dispatch_min_batch_size,
+            max_batch_size=self.dispatch_max_batch_size,
             finalize_jobs=FINALIZE_JOBS,
         )
 

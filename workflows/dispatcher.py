@@ -113,6 +113,7 @@ class Dispatcher:
             call_number=self._calls,
             max_batches=self._capacity_by_step(step_ids),
             min_batch_size=self._limits.min_batch_size,
+            max_batch_size=self._limits.max_batch_size,
         )
         result: NextBatchesResult = await workflow.execute_local_activity_method(
             RunActivities.next_batches,

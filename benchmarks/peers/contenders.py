@@ -16,7 +16,7 @@ import orjson
 from temporalio.client import Client
 
 from benchmarks import cpu, latency, registry
-from benchmarks.cost import Cost, measure_cost, wait_until_drained
+from benchmarks.cost import Cost, measure_cost, vacuum, wait_for_summaries, wait_until_drained
 from benchmarks.peers.model import HELD_JOBS, System, Workload
 from benchmarks.peers.queues import application
 from benchmarks.peers.work_kinds import HOLD
@@ -38,11 +38,6 @@ _WORK_IS_BUSY: Final = f"""
 SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
   OR EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK})
 """  # noqa: S608  # Interpolates only constants.
-
-_SUMMARIES_ARE_CURRENT: Final = """
-SELECT NOT EXISTS (SELECT FROM pending_summary_runs)
-  AND NOT EXISTS (SELECT FROM target_summaries WHERE stale_since IS NOT NULL)
-"""
 
 _WRITTEN: Final = """
 SELECT (SELECT count(*) FROM results), (SELECT count(*) FROM assets), (SELECT count(*) FROM attempts),
@@ -80,7 +75,7 @@ class _Runlane:
         return nullcontext()
 
     async def _vacuum(self) -> None:
-        await _vacuum(self.platform.settings.database_url)
+        await vacuum(self.platform.settings.database_url)
 
     async def _replace(self, process: str) -> None:
         await self.platform.stack.wait_for_restart(process, self.platform.stack.kill(process))
@@ -94,8 +89,7 @@ class Registry(_Runlane):
     async def run(self, workload: Workload, jobs: int) -> Cost:
         load = registry.Load(BATCH, jobs)
         measured = await registry.measure(self.platform, self.pool, self.client, load, self.targets)
-        # The targets' summaries are recounted in the background, which would slow the next system's turn.
-        await wait_until(lambda: self.pool.fetchval(_SUMMARIES_ARE_CURRENT))
+        await wait_for_summaries(self.pool)
         await self._vacuum()
         return measured.cost
 
@@ -217,7 +211,7 @@ class Peer:
         }[workload]
         if tuple(written) != expected:
             raise RuntimeError(f"{self._system} wrote {tuple(written)} rows instead of {expected}.")
-        await _vacuum(self._url)
+        await vacuum(self._url)
         return cost
 
     async def latencies_ms(self, jobs: int) -> list[float]:
@@ -294,11 +288,6 @@ async def open_peer(system: System, platform: Platform, resources: AsyncExitStac
     pool = await resources.enter_async_context(asyncpg.create_pool(url, min_size=1, max_size=1))
     await pool.execute(application.SCHEMA)
     return Peer(system, platform, pool, url)
-
-
-async def _vacuum(url: str) -> None:
-    """Do the work that autovacuum would otherwise do during another system's turn."""
-    await _execute(url, "SET client_min_messages = error", "VACUUM ANALYZE")
 
 
 async def _execute(url: str, *statements: str) -> None:

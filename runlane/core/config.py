@@ -66,6 +66,8 @@ class DispatchLimits:
     """Concurrent shards per step."""
     min_batch_size: int = 1
     """The minimum jobs per batch, provided that enough are due."""
+    max_batch_size: int = 100
+    """The maximum jobs per batch. A tool's own limit may be lower."""
     finalize_jobs: int = 500
     """The number of jobs at which no more batches are added to one result activity. Batches are never split.
 

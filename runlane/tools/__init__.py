@@ -127,7 +127,7 @@ _ALL: Final = (
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100),
+    Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100, max_batch=100),
     _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
     _per_batch("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX),
     _per_job("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI),

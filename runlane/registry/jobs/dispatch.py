@@ -20,7 +20,13 @@ from runlane.registry.fleet import routing
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
-from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, LARGE_STEP, BatchLimits, batch_size
+from runlane.registry.lifecycle.step_graph import (
+    BATCHES_PER_SLOT,
+    LARGE_STEP,
+    BatchLimits,
+    batch_size,
+    min_batch_size,
+)
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.policies.blackouts import defer_step_jobs
 from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
@@ -140,6 +146,7 @@ class DispatchRequest:
     max_batches: dict[str, int]
     """Maximum number of batches by step id. With 0, only the step's backlog is reported."""
     min_batch_size: int = 1
+    max_batch_size: int = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,9 +322,7 @@ class BatchSelector:
         self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
     ) -> list[list[Record]]:
         step, slots = self._step, self.worker_slots
-        tool = TOOLS.get(step["tool_id"])  # None for a connector.
-        min_size = max(self._call.min_batch_size, tool.min_batch if tool else 1)
-        max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["expected_jobs"])
+        min_size, max_size = self._get_size_range()
         spread = BATCHES_PER_SLOT * max(1, slots) * max_size if min_size < max_size else 0
         count_limit = max(min(spread, MAX_DUE_COUNT), capacity * max_size) + 1
         async with _without_sorting(self._conn):
@@ -336,6 +341,16 @@ class BatchSelector:
         if len(rows) == limit.jobs and due > len(rows):
             self._recheck_s = limit.wait_s  # A fallback: these batches usually end sooner.
         return batches
+
+    def _get_size_range(self) -> tuple[int, int]:
+        """Return the minimum and the maximum jobs per batch. If they conflict, the maximum applies."""
+        step, call, jobs = self._step, self._call, self._step["expected_jobs"]
+        tool = TOOLS.get(step["tool_id"])  # None for a connector.
+        useful_size = min_batch_size(jobs, self.worker_slots, step["parallelism"])
+        return (
+            max(call.min_batch_size, tool.min_batch if tool else 1, useful_size),
+            min(call.max_batch_size, BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(jobs)),
+        )
 
     async def _select_suspect(self) -> list[list[Record]]:
         """Select one job that is suspected of crashing workers, so that it runs in a batch of its own.

@@ -140,6 +140,16 @@ class BatchLimits:
         return self.large_max_batch if step_jobs > LARGE_STEP else self.max_batch
 
 
+def min_batch_size(step_jobs: int, live_slots: int, parallelism: int) -> int:
+    """Return the smallest useful batch size for a step with `step_jobs` jobs.
+
+    A small step is spread over the worker slots one job at a time. In a larger step, jobs have to share
+    batches. A batch runs `parallelism` jobs at once, so one with fewer would not finish sooner, although it
+    occupies a slot and has the same fixed cost.
+    """
+    return parallelism if step_jobs > BATCHES_PER_SLOT * max(1, live_slots) else 1
+
+
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
     """Return how many jobs to put in each batch, so that the jobs spread evenly over the workers.
 

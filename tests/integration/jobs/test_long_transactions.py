@@ -61,7 +61,7 @@ class PipelineRunner:
         self.touched.append(Counter())
         conn, number = self.conn, len(self.touched)
         call = DispatchRequest(
-            self.run_id, self.dataset.workspace_id, "run", "run", "me", number, {"a": BATCHES}, BATCH
+            self.run_id, self.dataset.workspace_id, "run", "run", "me", number, {"a": BATCHES}, BATCH, BATCH
         )
         found = (await self._count("dispatch", next_batches(conn, call))).dispatches
         assert len(found) == BATCHES

@@ -30,7 +30,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 SCALE: Final = 10
 BATCH: Final = 5
 LIMITS: Final = DispatchLimits(
-    window=4, budget=DispatchLimits().budget // SCALE, open_shards=2, min_batch_size=BATCH
+    window=4,
+    budget=DispatchLimits().budget // SCALE,
+    open_shards=2,
+    min_batch_size=BATCH,
+    max_batch_size=BATCH,
 )
 JOBS: Final = 5 * LIMITS.budget * BATCH
 TARGETS: Final = """

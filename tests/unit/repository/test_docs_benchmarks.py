@@ -58,16 +58,14 @@ def test_peer_tables_and_chart_show_losses() -> None:
     assert texts[start + 1 : start + 5] == ["pgqueuer", "2,000", "Runlane registry", "1,000"]
 
 
-@pytest.mark.parametrize(("cpu_ms", "growth"), [((4, 2, 2), 1.0), ((4, 2, 3), 1.5), ((2, 3, 2), 1.5)])
-def test_cost_of_small_runs_does_not_hide_growth(cpu_ms: tuple[int, ...], growth: float) -> None:
+@pytest.mark.parametrize("cpu_ms", [(3, 2, 2), (2, 3, 2), (2, 2, 3)])
+def test_run_sizes_are_compared_in_both_directions(cpu_ms: tuple[int, ...]) -> None:
     curve = Scaling([Point("run_size", 10**n, 1, cost(cpu_ms=ms)) for n, ms in enumerate(cpu_ms)])
 
-    assert curve.bounds()[0].value == pytest.approx(growth)
+    assert [bound.value for bound in curve.bounds()] == [pytest.approx(1.5)]
 
 
-@pytest.mark.parametrize("cpu_ms", [(3, 2, 2), (2, 2, 3)])
-def test_runs_with_equal_batches_are_compared_in_both_directions(cpu_ms: tuple[int, ...]) -> None:
-    curves = ("run_size", "equal_batches")
-    points = [Point(name, 10**n, 1, cost(cpu_ms=ms)) for name in curves for n, ms in enumerate(cpu_ms)]
+def test_point_is_the_total_of_its_rounds() -> None:
+    point = Point.total([Point("run_size", 1_000, 10, cost(cpu_ms=ms)) for ms in (1, 2, 6)])
 
-    assert Scaling(points).bounds()[1].value == pytest.approx(1.5)
+    assert (point.x, point.batches, point.cost.jobs, point.cost.cpu_ms_per_job) == (1_000, 30, 3_000, 3)

@@ -12,6 +12,7 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     decide_run_end,
     decide_step_end,
+    min_batch_size,
     ready_steps,
     start_to_close,
     tolerated_failures,
@@ -112,6 +113,13 @@ def test_batch_size_grows_with_due_jobs_up_to_the_maximum(due: int, slots: int, 
 
 def test_batch_size_is_at_least_the_minimum() -> None:
     assert batch_size(10, 50, max_size=25, min_size=20) == 20
+
+
+@pytest.mark.parametrize(("jobs", "slots", "size"), [(32, 8, 1), (33, 8, 25), (4, 0, 1), (5, 0, 25)])
+def test_batches_are_filled_only_if_there_are_more_than_four_jobs_per_slot(
+    jobs: int, slots: int, size: int
+) -> None:
+    assert min_batch_size(jobs, slots, parallelism=25) == size
 
 
 def test_only_a_step_of_more_than_five_thousand_jobs_uses_large_batches() -> None:
