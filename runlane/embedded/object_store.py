@@ -29,6 +29,8 @@ _SEAWEEDFS_PORT_OPTIONS: Final = {
     "s3_filer": "filer.port",
     "s3_filer_grpc": "filer.port.grpc",
 }
+_SEAWEEDFS_GOGC: Final = "50"
+"""Go lets garbage grow to this percentage of the live heap, which here is mostly large, fixed buffers."""
 _SEAWEEDFS_OPTIONS: Final = (
     "-s3",
     "-s3.iam=false",
@@ -129,6 +131,7 @@ class SeaweedStore(ObjectStore):
             "AWS_ACCESS_KEY_ID": self.state.secret("s3_access_key"),
             "AWS_SECRET_ACCESS_KEY": self.state.secret("s3_secret_key"),
         }
+        env.setdefault("GOGC", _SEAWEEDFS_GOGC)
         for component in ("SIGNING", "SIGNING_READ", "FILER_SIGNING", "FILER_SIGNING_READ"):
             env[f"WEED_JWT_{component}_KEY"] = self.state.secret("s3_signing_key")
         return ProcessSpec(self.name, (*argv, *_SEAWEEDFS_OPTIONS), env, ready=self._ready, cwd=self.folder)
