@@ -7,6 +7,7 @@ import atexit
 import copy
 import gc
 import sys
+from collections.abc import Callable
 from functools import cache
 from typing import Annotated, Final
 
@@ -135,11 +136,16 @@ def _app_for(command: str) -> typer.Typer:
 
 
 def main() -> None:
-    """Run the CLI and map errors to an `ExitCode`."""
+    """Run the CLI."""
+    run_command(_app_for(sys.argv[1] if len(sys.argv) > 1 else ""))
+
+
+def run_command(command: Callable[[], object]) -> None:
+    """Run `command` as the process's main function, and map its errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
     try:
-        _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()
+        command()
     except CommandError as error:
         print_error(error)
         raise SystemExit(error.exit_code) from None

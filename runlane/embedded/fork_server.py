@@ -23,13 +23,17 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn, Self
+
+import psutil
 
 from runlane.core.processes import python_argv
 from runlane.embedded.state import ProcessRecord
 
 PRELOAD_TIMEOUT_S: Final = 120.0
 FORK_TIMEOUT_S: Final = 30.0
+_KEEP_ENVIRON: Final = {"SPT_NOENV": "1"}
+"""Stops setproctitle from overwriting /proc/PID/environ."""
 _INTEGER: Final = struct.Struct("i")
 _PYTHON: Final = python_argv("")[:-1]
 """The part of a command line before the module name."""
@@ -62,27 +66,64 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """Starts a fork server and asks it to fork new processes.
+    """A handle to a fork server, which forks processes on request. Create one with `start` or `split_off`.
 
     The fork server exits when the current process does, but the forked processes keep running.
     """
 
-    def __init__(self, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> None:
+    def __init__(
+        self,
+        process: subprocess.Popen[bytes] | psutil.Process,
+        control: socket.socket,
+        modules: Sequence[str],
+        env: Mapping[str, str],
+    ) -> None:
+        self._process = process
+        self._record = ProcessRecord.from_pid(process.pid)
+        self._control = control
+        self._control.setblocking(False)
         self._modules = modules
         self._interpreter_settings = _interpreter_settings(env)
-        self._control, remote = socket.socketpair()
-        self._control.setblocking(False)
+        self._preloaded: asyncio.Task[bytes] | None = None
+
+    @classmethod
+    def start(cls, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> Self:
+        """Start a fork server in a new Python interpreter with the environment `env`."""
+        control, remote = socket.socketpair()
         with remote, log_path.open("wb") as log_file:
-            self._process = subprocess.Popen(
+            process = subprocess.Popen(
                 python_argv(__name__, *modules, unbuffered=True),
                 stdin=remote.fileno(),
                 stdout=log_file,
                 stderr=subprocess.STDOUT,
-                env={**env, "SPT_NOENV": "1"},  # Stops setproctitle from overwriting /proc/PID/environ.
+                env={**env, **_KEEP_ENVIRON},
                 start_new_session=True,
                 umask=0o077,
             )
-        self._preloaded = asyncio.create_task(asyncio.get_running_loop().sock_recv(self._control, 1))
+        return cls(process, control, modules, env)
+
+    @classmethod
+    def split_off(cls, modules: Sequence[str], private_fd: int) -> Self:
+        """Import `modules` and fork a fork server from the current process, so that both share them.
+
+        Every forked process inherits the state of the current one. It must therefore be unbuffered, run in a
+        `fork_server_environment` and have no threads or event loop yet. The fork server keeps its stderr.
+
+        Args:
+            private_fd: A file descriptor that the fork server must not inherit.
+        """
+        _preload(modules)
+        control, remote = socket.socketpair()
+        if (pid := os.fork()) == 0:
+            os.setsid()
+            os.umask(0o077)
+            os.dup2(remote.fileno(), 0)
+            os.close(private_fd)
+            control.close()
+            remote.close()
+            _run()
+        remote.close()
+        return cls(psutil.Process(pid), control, modules, os.environ)
 
     @property
     def pid(self) -> int:
@@ -98,8 +139,11 @@ class ForkServer:
             return False
         if _interpreter_settings(env) != self._interpreter_settings:
             return False
+        if self._preloaded is None:
+            self._preloaded = asyncio.create_task(asyncio.get_running_loop().sock_recv(self._control, 1))
         await asyncio.wait([self._preloaded], timeout=PRELOAD_TIMEOUT_S)
-        return self._preloaded.done() and bool(self._preloaded.result()) and self._process.poll() is None
+        is_preloaded = self._preloaded.done() and bool(self._preloaded.result())
+        return is_preloaded and self._record is not None and self._record.is_alive()
 
     def fork(
         self, argv: Sequence[str], env: Mapping[str, str], cwd: Path | None, log_fd: int
@@ -132,9 +176,16 @@ class ForkServer:
     async def aclose(self) -> None:
         self._process.kill()
         await asyncio.to_thread(self._process.wait)
-        self._preloaded.cancel()
-        await asyncio.wait([self._preloaded])
+        if self._preloaded is not None:
+            self._preloaded.cancel()
+            await asyncio.wait([self._preloaded])
         self._control.close()
+
+
+def fork_server_environment(env: Mapping[str, str], state_dir: Path) -> dict[str, str]:
+    """Return the environment of an installation's fork server: `env` without Runlane's settings."""
+    public = {name: value for name, value in env.items() if not name.startswith("RUNLANE_")}
+    return {**public, **_KEEP_ENVIRON, "RUNLANE_STATE_DIR": str(state_dir)}
 
 
 def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
@@ -181,14 +232,17 @@ def _serve() -> tuple[int, int]:
     raise SystemExit
 
 
-def _main() -> None:
-    import setproctitle
-
+def _preload(modules: Sequence[str]) -> None:
     gc.disable()
-    for module in sys.argv[1:]:
+    for module in modules:
         importlib.import_module(module)
     gc.freeze()  # Otherwise garbage collection in the children would copy the shared memory pages.
     gc.enable()
+
+
+def _run() -> NoReturn:
+    """Serve requests. In a forked child, run the requested module and exit."""
+    import setproctitle
 
     channel, log_fd = _serve()
     os.setsid()
@@ -204,7 +258,9 @@ def _main() -> None:
     os.environ.update(request["env"])
     sys.argv = request["argv"][len(_PYTHON) :]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    raise SystemExit
 
 
 if __name__ == "__main__":
-    _main()
+    _preload(sys.argv[1:])
+    _run()

@@ -20,7 +20,7 @@ from runlane.core.files import write_private
 from runlane.embedded.binaries import NANIO, Binary
 from runlane.embedded.conda import Report
 from runlane.embedded.errors import ProcessDied, StackError
-from runlane.embedded.fork_server import ForkServer
+from runlane.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.embedded.object_store import NanioStore, SeaweedStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
@@ -232,9 +232,8 @@ class Stack:
         return replace(spec, env=self._env | self.environment() | dict(spec.env))
 
     def _start_fork_server(self, modules: Sequence[str]) -> None:
-        env = {name: value for name, value in self._env.items() if not name.startswith("RUNLANE_")}
-        env["RUNLANE_STATE_DIR"] = str(self.folder)
-        self.fork_server = ForkServer(modules, env, self.log_path("fork-server"))
+        env = fork_server_environment(self._env, self.folder)
+        self.fork_server = ForkServer.start(modules, env, self.log_path("fork-server"))
 
     async def _start_servers(self) -> None:
         # Adopt only servers. Leftover Runlane processes may be running outdated code.

@@ -21,5 +21,5 @@ async def fork_server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
     folder = tmp_path_factory.mktemp("fork-server")
     env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
     env["RUNLANE_STATE_DIR"] = str(folder)  # `leftovers.orphan_processes` finds forked processes by it.
-    async with aclosing(ForkServer(PRELOADED_MODULES, env, folder / "fork-server.log")) as server:
+    async with aclosing(ForkServer.start(PRELOADED_MODULES, env, folder / "fork-server.log")) as server:
         yield server

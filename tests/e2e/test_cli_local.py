@@ -3,12 +3,15 @@
 import asyncio
 import json
 import signal
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.embedded.urls import running_environment
 from runlane.lab.server import Lab
 from tests.e2e.commands import (
     CommandResult,
@@ -69,6 +72,28 @@ async def test_demo_does_not_delete_an_unrelated_directory(tmp_path: Path) -> No
 
     assert demo.code == ExitCode.USAGE
     assert (tmp_path / "thesis.tex").read_text() == "years of work"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="The fork server is used only on Linux.")
+async def test_up_shares_memory_but_not_credentials_with_its_processes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pepper = "a pepper that only the servers may know"
+    monkeypatch.setenv("RUNLANE_KEY_PEPPER", pepper)
+
+    async with start_command(tmp_path, "up") as up:
+        await wait_for_output(up, "scan: ready")
+        supervisor = psutil.Process(up.pid)
+        [worker] = [each for each in supervisor.children(True) if "worker scan" in " ".join(each.cmdline())]
+
+        # Executed programs have randomized addresses, so equal ones show that the processes were forked.
+        assert heap_start(worker) == heap_start(supervisor)
+        assert pepper not in worker.environ().values()
+        assert running_environment(tmp_path)["RUNLANE_KEY_PEPPER"] == pepper
+
+
+def heap_start(process: psutil.Process) -> str:
+    return next(each.addr.split("-")[0] for each in process.memory_maps(False) if each.path == "[heap]")
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ async def server(tmp_path: Path) -> AsyncIterator[ForkServer]:
     (tmp_path / "program").mkdir()
     (tmp_path / "program/__main__.py").write_text(PROGRAM)
     env = {"PYTHONPATH": str(tmp_path)}
-    async with aclosing(ForkServer(["program"], env, tmp_path / "server.log")) as started:
+    async with aclosing(ForkServer.start(["program"], env, tmp_path / "server.log")) as started:
         assert await started.can_run(python_argv("program"), env)
         yield started
 
