@@ -22,6 +22,8 @@ LIMIT_MIB: Final = 900
 SETTLE_S: Final = 10.0
 MEBIBYTE: Final = 1024 * 1024
 
+_ENVIRONMENT: Final = dict(os.environ)
+"""Copied before other benchmarks select the wheels' servers, so that `runlane up` makes its usual choice."""
 _NOT_FILE_BACKED: Final = re.compile(r"^Pss_(?:Anon|Shmem):\s+(\d+) kB$", re.MULTILINE)
 
 
@@ -48,7 +50,7 @@ async def measure() -> IdleStack:
         RuntimeError: It did not start.
     """
     with tempfile.TemporaryDirectory(prefix="runlane-idle-", ignore_cleanup_errors=True) as folder:
-        env = {"RUNLANE_SERVER_SOURCE": "wheels", **os.environ, "RUNLANE_STATE_DIR": f"{folder}/state"}
+        env = {**_ENVIRONMENT, "RUNLANE_STATE_DIR": f"{folder}/state"}
         began = time.monotonic()
         supervisor = await asyncio.create_subprocess_exec(
             *python_argv("runlane.cli", "up"), env=env, stderr=asyncio.subprocess.PIPE
