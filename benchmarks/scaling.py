@@ -39,7 +39,7 @@ MAX_GROWTH: Final = 1.25
 """The limit for the ratio of the CPU per job of two runs."""
 MIN_POINT_JOBS: Final = 20_000
 """Smaller runs are repeated until they add up to this many jobs, which averages out the machine's noise."""
-ROUNDS: Final = 3
+ROUNDS: Final = 4
 """Rounds over the run sizes. Each point is the total of all rounds."""
 WARM_UP_JOBS: Final = 6_000
 """Enough to reach the code and the query plans of large steps."""
@@ -169,13 +169,16 @@ class _Bench:
         announce(f"{curve} {x:,}: {cost.line()}")
         return Point(curve, x, batches, cost)
 
-    async def measure_run_sizes(self, runs_by_size: Mapping[int, int]) -> list[Point]:
-        """Measure runs of each size, one run at a time."""
-        points = []
-        for jobs, runs in runs_by_size.items():
+    async def measure_run_sizes(self, runs_by_size: Mapping[int, int], *, swap: bool) -> list[Point]:
+        """Measure runs of each size, one run at a time, and return the points in order of size.
+
+        `swap` exchanges the two smallest sizes, so that they take turns to follow the largest.
+        """
+        points, sizes = [], sorted(runs_by_size.items())
+        for jobs, runs in [*reversed(sizes[:2]), *sizes[2:]] if swap else sizes:
             await self.settle()
             points.append(await self.measure("run_size", jobs, Load(None, jobs), runs, concurrency=1))
-        return points
+        return sorted(points, key=lambda point: point.x)
 
     async def settle(self) -> None:
         """Finish the background work that earlier runs have left."""
@@ -206,7 +209,7 @@ async def measure(
     await bench.settle()
     points.append(await bench.measure("one_job", 1, Load(1, 1), ONE_JOB_RUNS, concurrency=1))
     runs_by_size = {scaled(jobs): max(1, MIN_POINT_JOBS // jobs) for jobs in RUN_SIZES}
-    rounds = [await bench.measure_run_sizes(runs_by_size) for _ in range(ROUNDS)]
+    rounds = [await bench.measure_run_sizes(runs_by_size, swap=number % 2 == 1) for number in range(ROUNDS)]
     points += [Point.total(same_size) for same_size in zip(*rounds, strict=True)]
     if only_run_size:
         return Scaling(points)

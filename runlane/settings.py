@@ -31,7 +31,7 @@ from pydantic_settings import (
 )
 
 from runlane.core import names
-from runlane.core.config import FINALIZE_JOBS, DispatchLimits, StorageConfig, TemporalConfig
+from runlane.core.config import FINALIZE_JOBS, FINALIZE_WAIT_S, DispatchLimits, StorageConfig, TemporalConfig
 from runlane.core.errors import Invalid
 from runlane.core.setting_types import (
     BucketName,
@@ -562,6 +562,7 @@ class Settings(BaseSettings):
             min_batch_size=self.dispatch_min_batch_size,
             max_batch_size=self.dispatch_max_batch_size,
             finalize_jobs=FINALIZE_JOBS,
+            finalize_wait_s=FINALIZE_WAIT_S,
         )
 
     @property

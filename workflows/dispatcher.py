@@ -2,11 +2,13 @@
 
 A scan run's workflow and its child workflows all use it. Each batch is one activity. A workflow starts at
 most `budget` batches, so its history stays small without continue-as-new. Only one activity records results
-at a time; batches that end meanwhile are recorded together by the next one.
+at a time; batches that end meanwhile are recorded together by the next one. While batches end in
+quick succession, that activity waits briefly for more of them.
 """
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
@@ -83,6 +85,12 @@ class Dispatcher:
         self._started = 0
         self._ended_since_dispatch = 0
         self._backlogged_steps: frozenset[str] = frozenset()
+        self._has_waiting_jobs = False
+        """Whether jobs cannot start yet, perhaps because unrecorded jobs still count toward a limit."""
+        self._last_change_at = 0.0
+        """When a batch last started or ended."""
+        self._busy_step: str | None = None
+        """The step of the batch that ended last, if it ended soon after the previous change."""
 
     @property
     def budget_left(self) -> int:
@@ -124,6 +132,7 @@ class Dispatcher:
         for batch in result.batches:
             self._start(batch)
         self._backlogged_steps = frozenset(step.step_id for step in result.steps if step.has_more)
+        self._has_waiting_jobs = any(step.next_due_s is not None for step in result.steps)
         self._resize_windows(result.worker_slots)
         return result
 
@@ -149,6 +158,7 @@ class Dispatcher:
 
     def _start(self, batch: BatchView) -> None:
         self._started += 1
+        self._last_change_at = workflow.time()
         handle = workflow.start_activity(
             names.RUN_BATCH_ACTIVITY,
             BatchInput(batch.dispatch_id, self._run.run_id, batch.step_id, batch.tool_id, batch.size),
@@ -173,6 +183,9 @@ class Dispatcher:
             return
         self._sizes[dispatch_id] = running.batch.size
         self._ended.append(EndedBatch(dispatch_id, _classify_ending(running.handle)))
+        is_quick = workflow.time() - self._last_change_at < self._limits.finalize_wait_s
+        self._busy_step = running.batch.step_id if is_quick else None
+        self._last_change_at = workflow.time()
         self._ended_since_dispatch += 1
         enough = max(1, self._windows.get(running.batch.step_id, self._limits.window) // REFILL_DIVISOR)
         if self._backlogged_steps and (self._ended_since_dispatch >= enough or not self._running):
@@ -214,7 +227,9 @@ class Dispatcher:
         """
         while True:
             await workflow.wait_condition(lambda: bool(self._ended))
-            group = self._next_group()
+            await self._wait_for_larger_group()
+            if not (group := self._next_group()):
+                continue  # `reset` has discarded the batches.
             self._finalizing += len(group)
             result = await self._finalize(group)
             self._finalizing -= len(group)
@@ -223,9 +238,34 @@ class Dispatcher:
                 asyncio.create_task(self._requeue(result))  # noqa: RUF006  # counted in _finalizing
             self.changed = True
 
+    async def _wait_for_larger_group(self) -> None:
+        """Give batches that are about to end the chance to share the next result activity."""
+        if self._may_group_grow():
+            with suppress(TimeoutError):
+                await workflow.wait_condition(
+                    lambda: not self._may_group_grow(),
+                    timeout=self._limits.finalize_wait_s,
+                    timeout_summary="Wait for more results to merge",
+                )
+
+    def _may_group_grow(self) -> bool:
+        """Return whether more batches will probably end soon, and those that have ended can wait for them."""
+        return (
+            not self._has_waiting_jobs
+            and len(self._ended) < self._max_group_batches
+            and any(running.batch.step_id == self._busy_step for running in self._running.values())
+            and all(batch.ending is BatchEnding.ENDED for batch in self._ended)
+            and sum(self._sizes.get(batch.dispatch_id, 1) for batch in self._ended)
+            < self._limits.finalize_jobs
+        )
+
+    @property
+    def _max_group_batches(self) -> int:
+        return max([MIN_WINDOW, *self._windows.values()])
+
     def _next_group(self) -> list[EndedBatch]:
         group: list[EndedBatch] = []
-        jobs, max_batches = 0, max([MIN_WINDOW, *self._windows.values()])
+        jobs, max_batches = 0, self._max_group_batches
         while self._ended and len(group) < max_batches and jobs < self._limits.finalize_jobs:
             group.append(self._ended.pop(0))
             jobs += self._sizes.pop(group[-1].dispatch_id, 1)

@@ -53,6 +53,9 @@ class TemporalConfig:
 FINALIZE_JOBS: Final = 1_600
 """Sixteen full batches. Result activities grow that large only while batches end faster than they merge."""
 
+FINALIZE_WAIT_S: Final = 1.0
+"""The `DispatchLimits.finalize_wait_s` of new runs."""
+
 
 @dataclass
 class DispatchLimits:
@@ -72,4 +75,9 @@ class DispatchLimits:
     """The number of jobs at which no more batches are added to one result activity. Batches are never split.
 
     The default applies to workflows that were started without this field. New ones get `FINALIZE_JOBS`.
+    """
+    finalize_wait_s: float = 0.0
+    """How long the results of a batch may wait for those of others, while batches end in quick succession.
+
+    The default applies to workflows that were started without this field. New ones get `FINALIZE_WAIT_S`.
     """

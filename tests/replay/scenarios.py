@@ -170,6 +170,27 @@ async def _sharded(harness: RunHarness) -> ScenarioResult:
     return replace(result, executions={**result.executions, "step_shard": shard})
 
 
+async def _results_grouped(harness: RunHarness) -> ScenarioResult:
+    """In step `a`, the wait for more results ends early. In step `b`, it times out."""
+    gate, started = Gate(), list[str]()
+
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
+        started.append(step_id)
+        if started.count(step_id) == 1:
+            await (asyncio.sleep(0.3) if step_id == "a" else gate.tool(step_id, job))
+        return FakeResult()
+
+    waiting = replace(harness, limits=DispatchLimits(finalize_wait_s=1))
+    async with harness.workers(), harness.host(tool):
+        run_id = await waiting.start(graph(a=[], b=["a"]), count=2)
+        await harness.until(
+            "SELECT count(*) = 3 FROM jobs WHERE run_id = $1 AND status = 'completed'", run_id
+        )
+        gate.open()
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_results_grouped")
+
+
 async def _resumed(harness: RunHarness) -> ScenarioResult:
     """The workflow is terminated during a batch, and a new one adopts the run."""
     gate = Gate()
@@ -351,6 +372,7 @@ SCENARIOS: Final = (
     Scenario(_cancelled, ("run_cancelled_while_running",), "cancelled"),
     Scenario(_cancelled_in_temporal, ("run_cancelled_in_temporal",), "cancelled"),
     Scenario(_sharded, ("run_sharded_step", "step_shard"), "completed"),
+    Scenario(_results_grouped, ("run_results_grouped",), "completed"),
     Scenario(_resumed, ("run_resumed_after_termination",), "completed"),
     Scenario(_reset, ("run_reset",), "completed"),
     Scenario(_merge_failed, ("run_merge_failed_then_retried",), "completed"),
