@@ -45,7 +45,7 @@ async def run_jobs(pool: Pool, settings: Settings, workspace_id: UUID, targets: 
         run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "test"))).run_id
         await adopt_run(conn, run_id, OWNER)
     driver = RunDriver(pool, Storage(settings.storage), workspace_id, run_id)
-    while dispatches := (await driver.request_batches(capacity=4, min_size=BATCH)).dispatches:
+    while dispatches := (await driver.request_batches(capacity=4, min_size=BATCH, max_size=BATCH)).dispatches:
         for dispatch in dispatches:
             await driver.complete(host, dispatch.dispatch_id)
 

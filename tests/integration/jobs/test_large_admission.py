@@ -187,7 +187,7 @@ async def test_restarted_workflow_resumes_admission(
 async def test_shards_open_only_after_admission_completes(
     run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
-    small = replace(run_harness, limits=DispatchLimits(window=1, budget=2, open_shards=1))
+    small = replace(run_harness, limits=DispatchLimits(window=1, budget=2, open_shards=1, max_batch_size=2))
     async with run_harness.host(completes, slots=1):
         run_id = await small.start(graph(a=[]), count=JOBS)
         await run_harness.until(BATCHES_CLOSED, run_id, 2)

@@ -112,7 +112,9 @@ async def test_batches_are_full_while_due_jobs_exceed_the_counting_limit(
         )
         await adopt_run(conn, started.run_id, OWNER)
         calls = [
-            DispatchRequest(started.run_id, workspace_id, "workflow", OWNER.workflow_run_id, *rest)
+            DispatchRequest(
+                started.run_id, workspace_id, "workflow", OWNER.workflow_run_id, *rest, max_batch_size=25
+            )
             for rest in ((OWNER.workflow_run_id, number, {"a": 1}) for number in range(1, 4))
         ]
         batches = [(await next_batches(conn, call)).dispatches for call in calls]

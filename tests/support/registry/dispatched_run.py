@@ -63,6 +63,7 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: RunShape | None 
             call_number=next(_CALLS),
             max_batches={"only": shape.batches},
             min_batch_size=shape.jobs_each,
+            max_batch_size=shape.jobs_each,
         )
         found = await next_batches(conn, call)
     return DispatchedRun(started.run_id, [item.dispatch_id for item in found.dispatches])

@@ -30,7 +30,9 @@ class RunDriver:
     workspace_id: UUID
     run_id: UUID
 
-    async def request_batches(self, capacity: int = 10, min_size: int = 1) -> DispatchResult:
+    async def request_batches(
+        self, capacity: int = 10, min_size: int = 1, max_size: int = 100
+    ) -> DispatchResult:
         call = DispatchRequest(
             run_id=self.run_id,
             workspace_id=self.workspace_id,
@@ -40,6 +42,7 @@ class RunDriver:
             call_number=next(_CALLS),
             max_batches={"only": capacity},
             min_batch_size=min_size,
+            max_batch_size=max_size,
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await next_batches(conn, call)
