@@ -43,6 +43,9 @@ ROUNDS: Final = 4
 """Rounds over the run sizes. Each point is the total of all rounds."""
 WARM_UP_JOBS: Final = 6_000
 """Enough to reach the code and the query plans of large steps."""
+SCAN_BATCH: Final = 25
+"""The largest batch of a built-in scanning tool in a step of up to 5,000 jobs."""
+SCAN_BATCH_RUNS: Final = 10
 ONE_JOB_RUNS: Final = 20
 
 SMALL_RUN_JOBS: Final = 10
@@ -56,6 +59,7 @@ WAIT_MS: Final = 500
 
 CURVES: Final = {
     "run_size": ("One run of no-op jobs", "Jobs in the run"),
+    "scan_batches": (f"One run of no-op jobs in batches of {SCAN_BATCH}", "Jobs in the run"),
     "one_job": ("The fixed cost of a run: one run of one job at a time", "Jobs in the run"),
     "workspaces": (
         f"Runs of one batch of {SMALL_RUN_JOBS} no-op jobs, {CONCURRENT_RUNS} at a time",
@@ -214,6 +218,8 @@ async def measure(
     if only_run_size:
         return Scaling(points)
     await bench.settle()
+    load = Load(SCAN_BATCH, scaled(RUN_SIZES[0]))
+    points.append(await bench.measure("scan_batches", load.jobs, load, SCAN_BATCH_RUNS, concurrency=1))
     for count in sorted(set(map(scaled, WORKSPACES))):
         await bench.add_tenants(count, SMALL_RUN_JOBS)
         load, runs = Load(SMALL_RUN_JOBS, SMALL_RUN_JOBS), max(count, scaled(MIN_SMALL_RUNS))

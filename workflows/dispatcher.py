@@ -240,7 +240,7 @@ class Dispatcher:
 
     async def _wait_for_larger_group(self) -> None:
         """Give batches that are about to end the chance to share the next result activity."""
-        if self._may_group_grow():
+        if self._may_group_grow() and workflow.patched("group-results"):
             with suppress(TimeoutError):
                 await workflow.wait_condition(
                     lambda: not self._may_group_grow(),

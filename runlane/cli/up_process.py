@@ -9,6 +9,7 @@ its environment. That interpreter reads them from an in-memory file after it has
 """
 
 import asyncio
+import fcntl
 import gc
 import json
 import os
@@ -25,18 +26,20 @@ from runlane.embedded.fork_server import ForkServer, fork_server_environment
 def can_exec_supervisor() -> bool:
     """Return whether the current process may be replaced, which excludes a program that embeds the CLI."""
     arguments = sys.argv[1:]
-    return hasattr(os, "memfd_create") and sys.orig_argv[-len(arguments) :] == arguments
+    is_cli = arguments[:1] == ["up"] and sys.orig_argv[-len(arguments) :] == arguments
+    return is_cli and hasattr(os, "memfd_create")
 
 
 def exec_supervisor(state_dir: Path, networks: tuple[str, ...]) -> NoReturn:
     """Replace the current process with the supervisor. It keeps the PID, terminal and standard streams."""
     title = " ".join(sys.orig_argv)
     request = {"env": dict(os.environ), "state_dir": str(state_dir), "networks": networks, "title": title}
-    descriptor = os.memfd_create("runlane-up", flags=0)  # Without MFD_CLOEXEC.
+    # The copy survives the exec, and cannot take the place of a standard stream that is closed.
+    descriptor = fcntl.fcntl(os.memfd_create("runlane-up"), fcntl.F_DUPFD, 3)
     with open(descriptor, "w", closefd=False) as file:
         json.dump(request, file)
         file.seek(0)
-    # The last argument only reserves room: a process title cannot be longer than the original command line.
+    # The last argument only reserves space: a process title cannot be longer than the original command line.
     argv = python_argv(__name__, str(descriptor), " " * len(title), unbuffered=True)
     os.execve(argv[0], argv, fork_server_environment(os.environ, state_dir.absolute()))  # noqa: S606
 

@@ -117,9 +117,9 @@ class ForkServer:
         if (pid := os.fork()) == 0:
             os.setsid()
             os.umask(0o077)
-            os.dup2(remote.fileno(), 0)
             os.close(private_fd)
-            control.close()
+            control.close()  # First, because it is descriptor 0 if stdin was closed.
+            os.dup2(remote.fileno(), 0)
             remote.close()
             _run()
         remote.close()

@@ -346,7 +346,9 @@ class BatchSelector:
         """Return the minimum and the maximum jobs per batch. If they conflict, the maximum applies."""
         step, call, jobs = self._step, self._call, self._step["expected_jobs"]
         tool = TOOLS.get(step["tool_id"])  # None for a connector.
-        useful_size = min_batch_size(jobs, self.worker_slots, step["parallelism"])
+        # A program that takes a whole batch shares one rate among its jobs, so more jobs take longer.
+        parallelism = 1 if runs_sequentially(step["tool_id"]) else step["parallelism"]
+        useful_size = min_batch_size(jobs, self.worker_slots, parallelism)
         return (
             max(call.min_batch_size, tool.min_batch if tool else 1, useful_size),
             min(call.max_batch_size, BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(jobs)),
