@@ -9,7 +9,7 @@ import os
 import re
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -44,29 +44,34 @@ class IdleStack:
 
 
 async def measure() -> IdleStack:
-    """Start and stop an installation.
+    """Start and stop an installation twice. Return the first start-up time and the higher memory use.
 
     Raises:
         RuntimeError: It did not start.
     """
     with tempfile.TemporaryDirectory(prefix="runlane-idle-", ignore_cleanup_errors=True) as folder:
-        env = {**_ENVIRONMENT, "RUNLANE_STATE_DIR": f"{folder}/state"}
-        began = time.monotonic()
-        supervisor = await asyncio.create_subprocess_exec(
-            *python_argv("runlane.cli", "up"), env=env, stderr=asyncio.subprocess.PIPE
-        )
-        assert supervisor.stderr is not None
-        try:
-            await supervisor.stderr.readuntil(b"scan: ready")
-            startup_s = time.monotonic() - began
-            await asyncio.sleep(SETTLE_S)
-            return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)))
-        except asyncio.IncompleteReadError as error:
-            raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
-        finally:
-            if supervisor.returncode is None:
-                supervisor.terminate()
-            await supervisor.communicate()
+        starts = [await _measure_start(f"{folder}/state") for _ in range(2)]
+    return replace(max(starts, key=lambda start: start.pss_mib), startup_s=starts[0].startup_s)
+
+
+async def _measure_start(state_dir: str) -> IdleStack:
+    env = {**_ENVIRONMENT, "RUNLANE_STATE_DIR": state_dir}
+    began = time.monotonic()
+    supervisor = await asyncio.create_subprocess_exec(
+        *python_argv("runlane.cli", "up"), env=env, stderr=asyncio.subprocess.PIPE
+    )
+    assert supervisor.stderr is not None
+    try:
+        await supervisor.stderr.readuntil(b"scan: ready")
+        startup_s = time.monotonic() - began
+        await asyncio.sleep(SETTLE_S)
+        return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)))
+    except asyncio.IncompleteReadError as error:
+        raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
+    finally:
+        if supervisor.returncode is None:
+            supervisor.terminate()
+        await supervisor.communicate()
 
 
 def _memory_mib(root: psutil.Process) -> tuple[float, float]:

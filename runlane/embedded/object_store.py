@@ -31,6 +31,14 @@ _SEAWEEDFS_PORT_OPTIONS: Final = {
 }
 _SEAWEEDFS_GOGC: Final = "50"
 """Go lets garbage grow to this percentage of the live heap, which here is mostly large, fixed buffers."""
+_SINGLE_METADATA_DATABASE: Final = {
+    "WEED_LEVELDB2_ENABLED": "false",
+    "WEED_LEVELDB_ENABLED": "true",
+    "WEED_LEVELDB_DIR": "data/filerldb",
+}
+"""SeaweedFS keeps metadata in eight databases by default, which take 70 MiB more after a restart."""
+_DEFAULT_METADATA_FOLDER: Final = "data/filerldb2"
+_TEMPORARY_BUCKET: Final = "runlane-starting"
 _SEAWEEDFS_OPTIONS: Final = (
     "-s3",
     "-s3.iam=false",
@@ -132,6 +140,17 @@ class SeaweedStore(ObjectStore):
             "AWS_SECRET_ACCESS_KEY": self.state.secret("s3_secret_key"),
         }
         env.setdefault("GOGC", _SEAWEEDFS_GOGC)
+        if not any((self.folder / _DEFAULT_METADATA_FOLDER).glob("*")):  # Existing data stays where it is.
+            env |= _SINGLE_METADATA_DATABASE
         for component in ("SIGNING", "SIGNING_READ", "FILER_SIGNING", "FILER_SIGNING_READ"):
             env[f"WEED_JWT_{component}_KEY"] = self.state.secret("s3_signing_key")
         return ProcessSpec(self.name, (*argv, *_SEAWEEDFS_OPTIONS), env, ready=self._ready, cwd=self.folder)
+
+    def _make_buckets(self) -> None:
+        super()._make_buckets()
+        # From its start until the first change, SeaweedFS 4.18 rereads its metadata log in a loop. That
+        # makes its heap grow by 1 MiB per second.
+        with self._connect() as client:
+            if not client.bucket_exists(_TEMPORARY_BUCKET):
+                client.make_bucket(_TEMPORARY_BUCKET)
+            client.remove_bucket(_TEMPORARY_BUCKET)
