@@ -22,7 +22,7 @@ from minio import Minio
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
-from runlane.embedded import conda
+from runlane.embedded import conda, object_store
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import ProcessState
 from runlane.embedded.processes import ProcessSpec
@@ -341,6 +341,19 @@ async def test_conda_forge_servers_keep_their_data_and_their_folder(
         await _check_data(stack.urls, "conda")
         programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
         assert programs == {conda.prefix(clean_env) / "bin"}
+
+
+async def test_objects_in_the_default_metadata_store_of_seaweedfs_are_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await require_conda_servers()
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(object_store, "_SINGLE_METADATA_DATABASE", {})
+        async with Stack.open(tmp_path, stack_environment(CONDA_FORGE), guarded=True) as stack:
+            await _write_data(stack.urls, "conda")
+
+    async with Stack.open(tmp_path, stack_environment(CONDA_FORGE), guarded=True) as stack:
+        await _check_data(stack.urls, "conda")
 
 
 def _postgres_only(stack: Stack) -> dict[str, str]:
