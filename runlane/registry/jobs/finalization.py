@@ -156,12 +156,14 @@ _BODIES = """
 SELECT id, body, object_key, size_bytes, sha256 FROM job_results WHERE id = ANY($1::uuid[])
 """
 
+# Here and below, coalesce hides the state from the planner. Statistics from an idle moment say that no job
+# is in progress, and it would then compare every running job with every id.
 _LOCK = f"""
 SELECT j.id, a.staged_at IS NOT NULL AS is_staged
 FROM jobs j
 JOIN unnest($1::uuid[], $2::int[]) AS m (id, attempt) ON m.id = j.id AND m.attempt = j.attempt
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-WHERE {job_allows_sql(JobVerb.COMPLETE, "j")}
+WHERE coalesce({job_allows_sql(JobVerb.COMPLETE, "j")}, false)
 ORDER BY j.id
 FOR UPDATE OF j, a
 """
@@ -185,7 +187,7 @@ SET status = v.status,
 FROM unnest($1::uuid[], $2::int[], $3::text[], $4::interval[], $5::bool[], $6::bool[], $7::bool[], $8::bool[],
             $9::text[], $10::uuid[])
   AS v (id, attempt, status, delay, charged, free, lost, retryable, reason, result_ref)
-WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND {job_allows_sql(JobVerb.COMPLETE)}
+WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND coalesce({job_allows_sql(JobVerb.COMPLETE)}, false)
 """
 
 # PostgreSQL would parse a jsonb[] parameter all at once, in several kilobytes of fresh memory per element.
@@ -195,7 +197,8 @@ SET ended_at = clock_timestamp(), outcome = v.outcome, charged = v.charged, summ
     result_id = CASE WHEN v.keep THEN job_attempts.result_id END
 FROM unnest($1::uuid[], $2::int[], $3::text[], $4::bool[], $5::text[], $6::bool[])
   AS v (job_id, attempt, outcome, charged, summary, keep)
-WHERE job_attempts.job_id = v.job_id AND job_attempts.attempt = v.attempt AND job_attempts.ended_at IS NULL
+WHERE job_attempts.job_id = v.job_id AND job_attempts.attempt = v.attempt
+  AND coalesce(job_attempts.ended_at IS NULL, false)
 """
 
 _WRITE_ERRORS = """

@@ -8,6 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
+from runlane.core.config import FINALIZE_JOBS
 from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.registry.automation import firings, triggers
@@ -253,3 +254,19 @@ async def test_pending_triggers_and_unprepared_targets_are_found_by_index(
     assert "Seq Scan on pending_triggers" not in called
     assert "run_targets_new" in unprepared
     assert "Seq Scan" not in unprepared + claimed_jobs
+
+
+async def test_large_group_of_results_is_not_compared_with_every_running_job(
+    pool: Pool, many_finished: UUID
+) -> None:
+    """The statistics were gathered while no job was in progress."""
+    ids, attempts = [uuid4() for _ in range(FINALIZE_JOBS)], [1] * FINALIZE_JOBS
+
+    async with pool.acquire() as conn, conn.transaction():
+        # In a smaller table, the planner prefers a sequential scan by itself.
+        await conn.execute("SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off")
+        rows = await conn.fetch(
+            f"EXPLAIN {finalization._WRITE_JOBS}", ids, attempts, *[[None] * len(ids)] * 8
+        )
+
+    assert "Nested Loop" not in "\n".join(row[0] for row in rows)
