@@ -17,6 +17,6 @@ async def test_batches_have_the_minimum_size_of_their_tool(
 ) -> None:
     monkeypatch.setattr(dispatch, "TOOLS", {"noop": replace(TOOLS["noop"], min_batch=min_batch)})
 
-    await dispatched_run(pool, workspace_id, RunShape(batches=4))
+    await dispatched_run(pool, workspace_id, RunShape(batches=4, max_jobs_each=100))
 
     assert [row["size"] for row in await pool.fetch("SELECT size FROM dispatches ORDER BY 1 DESC")] == sizes

@@ -28,6 +28,8 @@ class RunShape:
     config: Mapping[str, object] = field(default_factory=dict)
     batches: int = 1
     jobs_each: int = 1
+    max_jobs_each: int | None = None
+    """The maximum batch size, if it is not `jobs_each`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: RunShape | None 
             call_number=next(_CALLS),
             max_batches={"only": shape.batches},
             min_batch_size=shape.jobs_each,
-            max_batch_size=shape.jobs_each,
+            max_batch_size=shape.max_jobs_each or shape.jobs_each,
         )
         found = await next_batches(conn, call)
     return DispatchedRun(started.run_id, [item.dispatch_id for item in found.dispatches])
