@@ -32,7 +32,10 @@ async def test_staged_result_is_merged_while_sibling_still_runs(
         run_id = await idle_harness.start(graph(a=[]), count=jobs)
         await until(lambda: len(host.jobs) == jobs)
         batch = UUID(host.batches[-1].dispatch_id)
-        await host.stage(await host.delivery(batch, [(host.jobs[-1], FakeResult())]))
+        # Claims can finish out of order, so the last job claimed may belong to the other batch.
+        job_id = await idle_harness.value("SELECT id FROM jobs WHERE dispatch_id = $1 LIMIT 1", batch)
+        (job,) = [claimed for claimed in host.jobs if claimed.job_id == job_id]
+        await host.stage(await host.delivery(batch, [(job, FakeResult())]))
 
         young = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await idle_harness.pool.execute(AGE_BATCHES)
