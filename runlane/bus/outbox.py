@@ -180,6 +180,7 @@ class SequencedBatch:
     complete_to_id: int  # Every visible row up to this id now has a sequence number.
     is_complete: bool = True  # Whether every visible row now has one.
     workspace_cursor: UUID = MIN_WORKSPACE_ID  # The next iteration starts after this workspace.
+    highest_id: int = 0  # Exceeds `complete_to_id` if a row was taken ahead of another workspace's backlog.
 
 
 @dataclass(slots=True)
@@ -195,6 +196,7 @@ class Watermark:
 
     last_id: int = 0
     _sequenced_id: int = 0
+    _highest_id: int = 0
     _candidate_id: int = 0
     _required_xmin: int | None = None
     _writers_ended: bool = False
@@ -205,6 +207,8 @@ class Watermark:
         The watermark (`last_id`) is the outbox row id above which the publisher searches for new events.
         `bus` shows which transactions may still be running.
         """
+        if not bus.has_more:
+            self._sequenced_id = max(self._sequenced_id, self._highest_id)
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
         self._writers_ended = self._required_xmin is not None and bus.oldest_running >= self._required_xmin
@@ -217,6 +221,7 @@ class Watermark:
         Call `observe_snapshot` first, then assign the numbers, then call this method.
         """
         self._sequenced_id = max(self._sequenced_id, sequenced.complete_to_id)
+        self._highest_id = max(self._highest_id, sequenced.highest_id)
         if sequenced.is_complete or sequenced.complete_to_id > self._candidate_id:
             self._advance()
 
@@ -295,7 +300,7 @@ WITH oldest AS MATERIALIZED (
   UPDATE outbox_batches b SET last_seq = $2::bigint + n.position
   FROM (SELECT created_at, id, sum(size) OVER (ORDER BY turn + size, place) AS position FROM chosen) n
   WHERE b.created_at = n.created_at AND b.id = n.id
-  RETURNING {_COLUMNS}
+  RETURNING b.id, {_COLUMNS}
 )
 SELECT given.*, coalesce(left_over.id - 1, window_end.id) AS none_left_to, served.served_to,
   left_over.id IS NULL AND NOT window_end.is_full AS is_complete
@@ -366,9 +371,9 @@ async def assign_sequences(
         "UPDATE bus_state SET last_seq = $1, updated_at = clock_timestamp()", rows[-1]["last_seq"]
     )
     events = [event for row in rows for event in to_events(row)]
-    summary = rows[0]
+    summary, highest_id = rows[0], max(row["id"] for row in rows)
     return SequencedBatch(
-        before, events, summary["none_left_to"], summary["is_complete"], summary["served_to"]
+        before, events, summary["none_left_to"], summary["is_complete"], summary["served_to"], highest_id
     )
 
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from uuid import UUID
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from runlane.bus.outbox import BusSnapshot, SequencedBatch, Watermark
@@ -88,8 +88,9 @@ class OutboxModel:
         self.waiting -= selected
         left_over = sorted(set(window) - selected)
         complete_to_id = left_over[0] - 1 if left_over else max(window, default=0)
+        events, highest_id = [EVENT] * len(selected), max(selected, default=0)
         self.watermark.observe_batch(
-            SequencedBatch(0, [EVENT] * len(selected), complete_to_id, len(selected) < limit)
+            SequencedBatch(0, events, complete_to_id, len(selected) < limit, highest_id=highest_id)
         )
 
 
@@ -118,7 +119,11 @@ def test_unsequenced_events_stay_above_the_watermark(actions: list[tuple[str, in
         assert all(i > model.watermark.last_id for i in unnumbered)
 
 
+NEWEST_ID_SEQUENCED_FIRST = [("begin", 0)] * 2 + [("draw", i) for i in (0, 1, 0, 0, 0)] + [("abort", 1)]
+
+
 @given(actions=ACTIONS, limit=st.integers(1, 4))
+@example(actions=NEWEST_ID_SEQUENCED_FIRST, limit=3)
 def test_watermark_catches_up_once_all_transactions_end(actions: list[tuple[str, int]], limit: int) -> None:
     model = OutboxModel()
     for action, index in actions:
