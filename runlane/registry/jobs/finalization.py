@@ -24,7 +24,7 @@ from uuid import UUID
 from runlane.db import commands
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.events import scrub_text
-from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
+from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
     FREE_OUTCOMES,
@@ -190,6 +190,15 @@ FROM unnest($1::uuid[], $2::int[], $3::text[], $4::interval[], $5::bool[], $6::b
 WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND coalesce({job_allows_sql(JobVerb.COMPLETE)}, false)
 """
 
+# A special case of `_WRITE_JOBS` that avoids encoding and decoding eight more arrays.
+_COMPLETE_JOBS = f"""
+UPDATE jobs
+SET status = {COMPLETED}, completed_at = clock_timestamp(), quarantined = false, retryable = false,
+    reason = NULL, result_ref = NULL
+FROM unnest($1::uuid[], $2::int[]) AS v (id, attempt)
+WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND coalesce({job_allows_sql(JobVerb.COMPLETE)}, false)
+"""
+
 # PostgreSQL would parse a jsonb[] parameter all at once, in several kilobytes of fresh memory per element.
 _WRITE_ATTEMPTS = """
 UPDATE job_attempts
@@ -313,19 +322,22 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
     ids = [d.attempt.job_id for d in decisions]
     numbers = [d.attempt.attempt for d in decisions]
     kept = [d.attempt.result_id if d.outcome is Outcome.MERGE_FAILED else None for d in decisions]
-    await conn.execute(
-        _WRITE_JOBS,
-        ids,
-        numbers,
-        [JOBS.advance(JobStatus.IN_PROGRESS, d.transition.verb) for d in decisions],
-        [d.transition.delay for d in decisions],
-        [d.transition.charged for d in decisions],
-        [d.outcome in FREE_OUTCOMES for d in decisions],
-        [d.outcome is Outcome.LOST for d in decisions],
-        [d.transition.retryable for d in decisions],
-        [d.transition.reason for d in decisions],
-        kept,
-    )
+    if all(d.outcome is Outcome.COMPLETED and not d.transition.reason for d in decisions):
+        await conn.execute(_COMPLETE_JOBS, ids, numbers)
+    else:
+        await conn.execute(
+            _WRITE_JOBS,
+            ids,
+            numbers,
+            [JOBS.advance(JobStatus.IN_PROGRESS, d.transition.verb) for d in decisions],
+            [d.transition.delay for d in decisions],
+            [d.transition.charged for d in decisions],
+            [d.outcome in FREE_OUTCOMES for d in decisions],
+            [d.outcome is Outcome.LOST for d in decisions],
+            [d.transition.retryable for d in decisions],
+            [d.transition.reason for d in decisions],
+            kept,
+        )
     await conn.execute(
         _WRITE_ATTEMPTS,
         ids,

@@ -152,12 +152,14 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
 ) -> None:
     """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
     decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
+    completions = await plan(pool, finalization._COMPLETE_JOBS, [], [])
     owner, body = [uuid4()] * 3, [None] * 4
     stage = await plan(pool, staging._STAGE, *owner, None, {}, *body)
 
     assert "jobs_pkey" in decisions
+    assert "jobs_pkey" in completions
     assert "jobs_pkey" in stage
-    assert "Seq Scan" not in decisions + stage
+    assert "Seq Scan" not in decisions + completions + stage
 
 
 async def test_finalization_reads_jobs_by_primary_key(pool: Pool, many_finished: UUID) -> None:
@@ -268,5 +270,6 @@ async def test_large_group_of_results_is_not_compared_with_every_running_job(
         rows = await conn.fetch(
             f"EXPLAIN {finalization._WRITE_JOBS}", ids, attempts, *[[None] * len(ids)] * 8
         )
+        rows += await conn.fetch(f"EXPLAIN {finalization._COMPLETE_JOBS}", ids, attempts)
 
     assert "Nested Loop" not in "\n".join(row[0] for row in rows)
