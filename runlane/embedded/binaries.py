@@ -64,6 +64,8 @@ REDIS: Final = Product("Redis", "valkey", r"Redis server v=(\d+(?:\.\d+)*)", (7,
 SEAWEEDFS: Final = Product("SeaweedFS", "s3", r"version \d+GB (\d+\.\d+)", (4, 18))
 TEMPORAL: Final = Product("Temporal", "temporal", r"\(Server (\d+\.\d+\.\d+)", (1, 31))
 """The version is the server's, because conda-forge's build reports 0.0.0 for the CLI."""
+GARAGE: Final = "Garage"
+"""conda-forge's S3 server."""
 NANIO: Final = "nanio"
 """The wheels' S3 server, which is a Python package."""
 
@@ -97,10 +99,13 @@ def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
         raise StackError(f"{variable}: {error.detail} Correct or unset this environment variable.") from error
 
 
-def from_conda(server: str, env: Mapping[str, str]) -> Binary:
+def from_conda(server: str, packages: conda.PackageSet, env: Mapping[str, str]) -> Binary:
     """Return a server's executable from the conda environment, which must already be installed."""
-    conda.check_ownership(env)
-    return inspect(server, conda.prefix(env) / "bin" / _EXECUTABLES[server][0], Source.CONDA_FORGE)
+    conda.check_ownership(packages, env)
+    prefix = conda.prefix(packages, env)
+    if server == "s3" and packages != conda.LEGACY_PACKAGES:
+        return _inspect_garage(prefix)
+    return inspect(server, prefix / "bin" / _EXECUTABLES[server][0], Source.CONDA_FORGE)
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
@@ -148,6 +153,21 @@ def valkey_server() -> Path:
 def temporal_cli() -> Path:
     """Find `temporal` without installing anything."""
     return from_wheel_or_system("temporal", os.environ).path
+
+
+def _inspect_garage(prefix: Path) -> Binary:
+    """Check that a conda environment's Garage runs, and read its version from the package record.
+
+    conda-forge's build prints a commit hash instead of a version.
+    """
+    path = prefix / "bin" / "garage"
+    record = next((prefix / "conda-meta").glob("garage-[0-9]*.json"), None)
+    if record is None or not path.is_file():
+        raise StackError(
+            f"The `garage` package is missing from {prefix}. Delete that folder to reinstall it."
+        )
+    _version_output(path, "--version")
+    return Binary(GARAGE, _parse(record.name.split("-")[1]), Source.CONDA_FORGE, path)
 
 
 def _with_postgres_tools(binary: Binary) -> Binary:

@@ -9,13 +9,13 @@ import stat
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TextIO
 
 from runlane.core.processes import kill_group
 from runlane.embedded.errors import StackError
 
-PACKAGES: Final = ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "seaweedfs=4.18")
 INSTALL_TIMEOUT_S: Final = 1200.0
 PROGRESS_INTERVAL_S: Final = 10.0
 
@@ -24,6 +24,31 @@ _COMPLETE_MARKER: Final = ".complete"
 
 Report = Callable[[str], None]
 """A receiver of progress messages for the user."""
+
+
+@dataclass(frozen=True, slots=True)
+class PackageSet:
+    """The packages of one conda environment."""
+
+    specs: tuple[str, ...]
+    size: str
+    """The approximate size, for the progress message."""
+
+    @property
+    def folder_name(self) -> str:
+        """The environment's folder name, which changes whenever `specs` does."""
+        return f"servers-{hashlib.sha256(' '.join(self.specs).encode()).hexdigest()[:8]}"
+
+
+PACKAGES: Final = PackageSet(
+    ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "garage=2.2"),
+    "110 MB download, 800 MB on disk",
+)
+LEGACY_PACKAGES: Final = PackageSet(
+    ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "seaweedfs=4.18"),
+    "180 MB download, 1 GB on disk",
+)
+"""The packages of state folders that predate Garage. Do not edit: `servers.json` refers to their hash."""
 
 
 def find_installer(env: Mapping[str, str]) -> str | None:
@@ -36,29 +61,25 @@ def find_installer(env: Mapping[str, str]) -> str | None:
     return next(filter(None, found), None)
 
 
-def prefix(env: Mapping[str, str]) -> Path:
-    """Return the folder of the conda environment that holds the server executables.
-
-    The folder's name includes a hash of `PACKAGES`, so changing that list selects a new folder.
-    """
+def prefix(packages: PackageSet, env: Mapping[str, str]) -> Path:
+    """Return the folder of the conda environment that holds the server executables."""
     # PostgreSQL runs as another user than root, and that user cannot enter root's home.
     default = Path("/var/cache") if os.geteuid() == 0 else Path(os.path.expanduser("~/.cache"))
     cache = Path(env.get("XDG_CACHE_HOME") or default).absolute()
-    digest = hashlib.sha256(" ".join(PACKAGES).encode()).hexdigest()
-    return cache / "runlane" / f"servers-{digest[:8]}"
+    return cache / "runlane" / packages.folder_name
 
 
-def is_installed(env: Mapping[str, str]) -> bool:
-    return os.path.exists(prefix(env) / _COMPLETE_MARKER)
+def is_installed(packages: PackageSet, env: Mapping[str, str]) -> bool:
+    return os.path.exists(prefix(packages, env) / _COMPLETE_MARKER)
 
 
-def check_ownership(env: Mapping[str, str]) -> None:
+def check_ownership(packages: PackageSet, env: Mapping[str, str]) -> None:
     """Check that other users cannot tamper with the folder in which server executables are cached.
 
     Raises:
         StackError: The folder belongs to neither this user nor root, or everyone may write to it.
     """
-    for folder in (prefix(env).parent, prefix(env)):
+    for folder in (prefix(packages, env).parent, prefix(packages, env)):
         try:
             status = folder.stat()
         except OSError:
@@ -70,17 +91,17 @@ def check_ownership(env: Mapping[str, str]) -> None:
             )
 
 
-async def install(env: Mapping[str, str], report: Report) -> None:
+async def install(packages: PackageSet, env: Mapping[str, str], report: Report) -> None:
     """Install the servers unless they are in the cache. Concurrent callers wait for one installation.
 
     Raises:
         StackError: There is no installer, the cache is unsafe or not writable, or the installer failed or
             timed out.
     """
-    check_ownership(env)
-    if is_installed(env):
+    check_ownership(packages, env)
+    if is_installed(packages, env):
         return
-    installer, folder = find_installer(env), prefix(env)
+    installer, folder = find_installer(env), prefix(packages, env)
     if installer is None:
         raise StackError(
             "Neither micromamba nor conda is on PATH. Install one of them so that Runlane can download "
@@ -88,14 +109,14 @@ async def install(env: Mapping[str, str], report: Report) -> None:
         )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        check_ownership(env)  # Another user may have created it in the meantime.
+        check_ownership(packages, env)  # Another user may have created it in the meantime.
         # Many packaged files are group-writable. Only root has to admit another user, for PostgreSQL.
         folder.parent.chmod(0o755 if os.geteuid() == 0 else 0o700)
         with folder.with_suffix(".lock").open("w") as lock:
             async with asyncio.timeout(INSTALL_TIMEOUT_S):
                 await _acquire(lock, report)
-                if not is_installed(env):
-                    await _create_environment(installer, env, lock, report)
+                if not is_installed(packages, env):
+                    await _create_environment(installer, packages, env, lock, report)
     except TimeoutError as error:
         raise StackError(
             f"Installing the servers from conda-forge did not finish within {INSTALL_TIMEOUT_S:g} s. "
@@ -119,16 +140,18 @@ async def _acquire(lock: TextIO, report: Report) -> None:
         await asyncio.sleep(_LOCK_POLL_S)
 
 
-async def _create_environment(installer: str, env: Mapping[str, str], lock: TextIO, report: Report) -> None:
-    folder = prefix(env)
+async def _create_environment(
+    installer: str, packages: PackageSet, env: Mapping[str, str], lock: TextIO, report: Report
+) -> None:
+    folder = prefix(packages, env)
     log_path = folder.with_suffix(".log")
-    report(f"Installing the servers from conda-forge into {folder} (once; 180 MB download, 1 GB on disk)…")
+    report(f"Installing the servers from conda-forge into {folder} (once; {packages.size})…")
     # An environment cannot be renamed, so it is built in place and an interrupted one is discarded.
     await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
     options = ("--yes", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge")
     with log_path.open("wb") as log_file:
         process = await asyncio.create_subprocess_exec(
-            *(installer, "create", *options, *PACKAGES),
+            *(installer, "create", *options, *packages.specs),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=log_file,
             stderr=asyncio.subprocess.STDOUT,

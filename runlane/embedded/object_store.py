@@ -57,17 +57,24 @@ _SEAWEEDFS_OPTIONS: Final = (
 class ObjectStore(EmbeddedServer):
     """The S3 server of a local installation.
 
-    Its access keys are passed in environment variables, because other users could read them on a command
-    line.
+    Its access keys never appear on a command line, where other users could read them.
     """
 
     name = "s3"
 
+    @property
+    def access_key(self) -> str:
+        return self.state.secret("s3_access_key")
+
+    @property
+    def secret_key(self) -> str:
+        return self.state.secret("s3_secret_key")
+
     def environment(self) -> dict[str, str]:
         return {
             "RUNLANE_S3_ENDPOINT": f"http://{LOOPBACK}:{self.state.port('s3')}",
-            "RUNLANE_S3_ACCESS_KEY": self.state.secret("s3_access_key"),
-            "RUNLANE_S3_SECRET_KEY": self.state.secret("s3_secret_key"),
+            "RUNLANE_S3_ACCESS_KEY": self.access_key,
+            "RUNLANE_S3_SECRET_KEY": self.secret_key,
         }
 
     async def prepare(self) -> None:
@@ -89,8 +96,8 @@ class ObjectStore(EmbeddedServer):
         with urllib3.PoolManager(timeout=PROBE_TIMEOUT_S, retries=False) as pool:
             yield Minio(
                 f"{LOOPBACK}:{self.state.port('s3')}",
-                access_key=self.state.secret("s3_access_key"),
-                secret_key=self.state.secret("s3_secret_key"),
+                access_key=self.access_key,
+                secret_key=self.secret_key,
                 secure=False,
                 http_client=pool,
             )
@@ -115,8 +122,8 @@ class NanioStore(ObjectStore):
         address = ("--host", LOOPBACK, "--port", str(self.state.port("s3")))
         options = ("--data-dir", str(self.folder / "data"), "--no-access-log", "--log-level", "warning")
         env = self._process_env()
-        env["NANIO_ACCESS_KEY"] = self.state.secret("s3_access_key")
-        env["NANIO_SECRET_KEY"] = self.state.secret("s3_secret_key")
+        env["NANIO_ACCESS_KEY"] = self.access_key
+        env["NANIO_SECRET_KEY"] = self.secret_key
         argv = python_argv(NANIO, "serve", *address, *options)
         return ProcessSpec(self.name, argv, env, ready=self._ready, before_start=self._remove_partial_uploads)
 
@@ -136,8 +143,8 @@ class SeaweedStore(ObjectStore):
         # Paths are relative, because -dir is split at commas and socket paths are limited to 108 bytes.
         argv = (str(self.binary.path), "-logtostderr", "server", "-dir=data", f"-ip={LOOPBACK}", *ports)
         env = self._process_env() | {
-            "AWS_ACCESS_KEY_ID": self.state.secret("s3_access_key"),
-            "AWS_SECRET_ACCESS_KEY": self.state.secret("s3_secret_key"),
+            "AWS_ACCESS_KEY_ID": self.access_key,
+            "AWS_SECRET_ACCESS_KEY": self.secret_key,
         }
         env.setdefault("GOGC", _SEAWEEDFS_GOGC)
         if not any((self.folder / _DEFAULT_METADATA_FOLDER).glob("*")):  # Existing data stays where it is.

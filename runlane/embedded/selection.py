@@ -41,7 +41,7 @@ async def select_binaries(
     kept = {name: source for name in others if (source := _existing_source(folder, name))}
     if Source.CONDA_FORGE in kept.values():
         try:
-            await conda.install(env, report)
+            await conda.install(_conda_packages(folder), env, report)
         except StackError as error:
             detail = (
                 f"The data in {folder} needs the servers from conda-forge, which are no longer installed."
@@ -66,9 +66,10 @@ def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary 
     """
     requested = _requested_source(env)
     source = Source.PATH if _has_path(server, env) else _existing_source(folder, server) or requested
+    is_installed, installer = conda.is_installed(_conda_packages(folder), env), conda.find_installer(env)
     if source is None:
-        source = Source.CONDA_FORGE if _has_conda(env) else Source.WHEELS
-    if source is Source.CONDA_FORGE and not conda.is_installed(env) and conda.find_installer(env):
+        source = Source.CONDA_FORGE if is_installed or installer else Source.WHEELS
+    if source is Source.CONDA_FORGE and not is_installed and installer:
         return None
     return _locate(folder, server, source, env)
 
@@ -80,7 +81,7 @@ async def _select_new(
     problem = None
     if requested is not Source.WHEELS:
         try:
-            await conda.install(env, report)
+            await conda.install(_conda_packages(folder), env, report)
             chosen = await _locate_all(folder, dict.fromkeys(servers, Source.CONDA_FORGE), env)
             if "postgres" in chosen:
                 await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
@@ -124,10 +125,12 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
                     f"longer be used. {error.detail} {remedy}"
                 ) from error
         elif source is Source.CONDA_FORGE:
-            binary = binaries.from_conda(server, env)
+            binary = binaries.from_conda(server, _conda_packages(folder), env)
         else:
             binary = binaries.from_wheel_or_system(server, env)
     if previous is not None and not _can_replace(binary, previous):
+        if previous.product == binaries.GARAGE and _has_path(server, env):
+            remedy = f"Unset {PATH_VARIABLES[server]} to keep using Garage."
         raise StackError(
             f"The data in {folder / server} was written by {previous} and cannot be used with {binary} at "
             f"{binary.path}. {remedy}"
@@ -169,8 +172,14 @@ def _has_path(server: str, env: Mapping[str, str]) -> bool:
     return bool(env.get(PATH_VARIABLES[server]))
 
 
-def _has_conda(env: Mapping[str, str]) -> bool:
-    return conda.is_installed(env) or conda.find_installer(env) is not None
+def _conda_packages(folder: Path) -> conda.PackageSet:
+    """Return a state folder's conda packages, which are the legacy ones if those wrote any of its data."""
+    is_legacy = any(
+        conda.LEGACY_PACKAGES.folder_name in record.path.parts
+        for server, record in _read_records(folder).items()
+        if _existing_source(folder, server) is Source.CONDA_FORGE
+    )
+    return conda.LEGACY_PACKAGES if is_legacy else conda.PACKAGES
 
 
 def _read_records(folder: Path) -> dict[str, Binary]:

@@ -17,10 +17,11 @@ from typing import Final, Self
 import structlog
 
 from runlane.core.files import write_private
-from runlane.embedded.binaries import NANIO, Binary
+from runlane.embedded.binaries import NANIO, SEAWEEDFS, Binary
 from runlane.embedded.conda import Report
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.fork_server import ForkServer, fork_server_environment
+from runlane.embedded.garage import GarageStore
 from runlane.embedded.object_store import NanioStore, SeaweedStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
@@ -38,9 +39,14 @@ __all__ = ["SERVERS", "Stack", "running_environment", "stop_requested"]
 SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
     "postgres": PostgresServer,
     "valkey": ValkeyServer,
-    "s3": SeaweedStore,
+    "s3": GarageStore,
     "temporal": TemporalServer,
 }
+_ALTERNATIVE_SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
+    NANIO: NanioStore,
+    SEAWEEDFS.name: SeaweedStore,
+}
+"""The products that need another class than the one in `SERVERS`."""
 START_ATTEMPTS: Final = 5
 RETRY_S: Final = 0.2
 
@@ -66,7 +72,7 @@ class Stack:
         self._services: dict[str, EmbeddedServer] = {}
         for name, server in SERVERS.items():
             if binary := binaries.get(name):
-                implementation = NanioStore if binary.product == NANIO else server
+                implementation = _ALTERNATIVE_SERVERS.get(binary.product, server)
                 self._services[name] = implementation(folder / name, state, self._env, binary)
 
     @classmethod

@@ -35,6 +35,7 @@ from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
+SEAWEEDFS_ONLY = conda.PackageSet(("seaweedfs=4.18",), "SeaweedFS only")
 SLEEPER = ProcessSpec("sleeper", (sys.executable, "-c", "import signal; signal.pause()"))
 PRINTER = """
 import os, signal
@@ -331,29 +332,33 @@ async def test_conda_forge_servers_keep_their_data_and_their_folder(
     async with Stack.open(folder, stack_environment(CONDA_FORGE), guarded=True) as stack:
         await _write_data(stack.urls, "conda")
         await stack.wait_for_restart("s3", stack.kill("s3"))
+
+    async with Stack.open(folder, clean_env, guarded=True) as stack:
+        await _check_data(stack.urls, "conda")
+        programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
+        assert programs == {conda.prefix(conda.PACKAGES, clean_env) / "bin"}
+
+
+async def test_seaweedfs_keeps_objects_of_its_default_metadata_store_and_requires_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await require_conda_servers(SEAWEEDFS_ONLY)
+    env = stack_environment() | {
+        "RUNLANE_SEAWEEDFS_BIN": str(conda.prefix(SEAWEEDFS_ONLY, os.environ) / "bin")
+    }
+    folder = tmp_path / "spaces, and a comma"
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(object_store, "_SINGLE_METADATA_DATABASE", {})
+        async with Stack.open(folder, env, guarded=True) as stack:
+            await _write_data(stack.urls, "conda")
+
+    async with Stack.open(folder, env, guarded=True) as stack:
+        await _check_data(stack.urls, "conda")
         for port, path in (("s3", ""), ("s3_filer", "/buckets")):
             url = f"http://{LOOPBACK}:{stack.port(port)}{path}/{names.RESULTS_BUCKET}/conda"
             assert (await asyncio.to_thread(urllib3.request, "GET", url)).status in {403, 404}
         sockets = psutil.Process(stack.pid("s3")).net_connections()
         assert {each.laddr.ip for each in sockets} == {LOOPBACK}
-
-    async with Stack.open(folder, clean_env, guarded=True) as stack:
-        await _check_data(stack.urls, "conda")
-        programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
-        assert programs == {conda.prefix(clean_env) / "bin"}
-
-
-async def test_objects_in_the_default_metadata_store_of_seaweedfs_are_kept(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await require_conda_servers()
-    with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(object_store, "_SINGLE_METADATA_DATABASE", {})
-        async with Stack.open(tmp_path, stack_environment(CONDA_FORGE), guarded=True) as stack:
-            await _write_data(stack.urls, "conda")
-
-    async with Stack.open(tmp_path, stack_environment(CONDA_FORGE), guarded=True) as stack:
-        await _check_data(stack.urls, "conda")
 
 
 def _postgres_only(stack: Stack) -> dict[str, str]:

@@ -22,9 +22,9 @@ def stack_environment(source: Mapping[str, str] = WHEELS) -> dict[str, str]:
     }
 
 
-async def require_conda_servers() -> None:
+async def require_conda_servers(packages: conda.PackageSet = conda.PACKAGES) -> None:
     """Install the servers into the shared cache, or skip the test if that is not possible here."""
     try:
-        await conda.install(os.environ, print)
+        await conda.install(packages, os.environ, print)
     except StackError as error:
         pytest.skip(f"The servers from conda-forge are not available. {error.detail}")

@@ -23,6 +23,7 @@ from tests.support.waiting import until
 VERSIONS = {
     "postgres": "postgres (PostgreSQL) 18.6",
     "valkey-server": "Valkey server v=9.1.0 sha=30d80890:0 malloc=jemalloc-5.3.0 bits=64",
+    "garage": "garage git:23647ad-modified [features: sqlite]",
     "weed": "version 30GB 4.18  linux amd64",
     "temporal": "temporal version 0.0.0-DEV (Server 1.31.0, UI 2.49.1)",
 }
@@ -59,8 +60,10 @@ class Machine:
         return calls.read_text().splitlines() if calls.exists() else []
 
     def add_installer(self, name: str = "micromamba", then: str = "") -> None:
-        packages = _programs(self.root / "packages", VERSIONS)
-        body = f'mkdir "$4" && cp -r {packages} "$4/bin" && echo "$$ $*" >> {self.root}/calls\n{then}'
+        packages = self.root / "packages"
+        _programs(packages / "bin", VERSIONS)
+        _script(packages / "conda-meta/garage-2.2.0-he16cf4b_0.json", "")
+        body = f'cp -r {packages} "$4" && echo "$$ $*" >> {self.root}/calls\n{then}'
         _script(self.root / "bin" / name, body)
 
     async def start(self, server: str, state: str = "state", **variables: str) -> Binary:
@@ -127,10 +130,45 @@ async def test_concurrent_starts_share_one_installation(machine: Machine, instal
 
     chosen = await asyncio.gather(*(machine.start("valkey", state) for state in "abc"))
 
-    assert {binary.path for binary in chosen} == {conda.prefix(machine.env) / "bin/valkey-server"}
+    assert {binary.path for binary in chosen} == {
+        conda.prefix(conda.PACKAGES, machine.env) / "bin/valkey-server"
+    }
     (command,) = machine.installations
     assert "--override-channels --channel conda-forge" in command
     assert "Using Valkey 9.1.0 from conda-forge." in machine.messages
+
+
+async def test_new_state_gets_garage_and_does_not_download_seaweedfs(machine: Machine) -> None:
+    machine.add_installer()
+
+    assert str(await machine.start("s3")) == "Garage 2.2.0"
+    assert "seaweedfs" not in machine.installations[0].split("--channel")[1]
+
+
+@pytest.mark.parametrize(("server", "product"), [("s3", "SeaweedFS"), ("valkey", "Valkey")])
+async def test_state_that_predates_garage_keeps_its_packages(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, server: str, product: str
+) -> None:
+    machine.add_installer()
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(conda, "PACKAGES", conda.LEGACY_PACKAGES)
+        first = await machine.start(server)
+    assert (first.product, first.path.parents[1].name) == (product, "servers-5a48b1a7")
+
+    assert predict_binary(machine.root / "state", server, machine.env) == first
+    assert await machine.start(server) == first
+    assert len(machine.installations) == 1
+    shutil.rmtree(machine.root / "cache")
+    assert await machine.start(server) == first
+    assert machine.installations[-1].endswith("seaweedfs=4.18")
+
+
+async def test_seaweedfs_cannot_replace_garage(machine: Machine) -> None:
+    machine.add_installer()
+    await machine.start("s3")
+
+    with pytest.raises(StackError, match="Unset RUNLANE_SEAWEEDFS_BIN to keep using Garage"):
+        await machine.start("s3", RUNLANE_SEAWEEDFS_BIN=str(_programs(machine.root / "own", VERSIONS)))
 
 
 async def test_wheels_are_the_stated_fallback_without_an_installer(machine: Machine) -> None:
@@ -141,7 +179,7 @@ async def test_wheels_are_the_stated_fallback_without_an_installer(machine: Mach
 
 @pytest.mark.parametrize(
     ("then", "problem"),
-    [("exit 3", "micromamba exited with code 3"), ('rm "$4/bin/weed"', "no `weed` executable")],
+    [("exit 3", "micromamba exited with code 3"), ('rm "$4/bin/garage"', "`garage` package is missing")],
 )
 async def test_failed_installation_falls_back_unless_conda_forge_is_required(
     machine: Machine, then: str, problem: str
@@ -193,9 +231,9 @@ async def test_cache_of_an_ordinary_user_is_private(
     monkeypatch.setattr(os, "geteuid", lambda: user)
     machine.add_installer()
 
-    await conda.install(machine.env, machine.messages.append)
+    await conda.install(conda.PACKAGES, machine.env, machine.messages.append)
 
-    assert conda.prefix(machine.env).parent.stat().st_mode & 0o777 == 0o700
+    assert conda.prefix(conda.PACKAGES, machine.env).parent.stat().st_mode & 0o777 == 0o700
 
 
 async def test_cache_that_postgres_cannot_enter_falls_back(
