@@ -17,6 +17,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent
 from runlane.workspaces import service as workspace_service
 from tests.support.bus.event_bus import created, produce
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -312,3 +313,18 @@ async def _explain_sequencing(conn: Connection) -> Plan:
     await transaction.rollback()
     plan: Plan = result[0]["Plan"]
     return plan
+
+
+async def test_watermark_reaches_a_row_that_was_sequenced_ahead_of_a_backlog(
+    pool: Pool, conn: Connection, neighbors: list[UUID]
+) -> None:
+    await write_singly(pool, neighbors[0], 20)
+    await write_singly(pool, neighbors[1], 1)
+    newest = await conn.fetchval("SELECT max(id) FROM outbox_batches")
+    sequencer = Sequencer(conn)
+
+    async def has_caught_up() -> bool:
+        await sequencer.next_batch(8)
+        return bool(sequencer.watermark.last_id == newest)
+
+    await until(has_caught_up)  # Open transactions of other tests hold the watermark back.
