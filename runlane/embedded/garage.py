@@ -98,6 +98,9 @@ class GarageStore(ObjectStore):
         for port in map(self.state.port, self.port_names):
             if not is_port_free(port):
                 raise ProcessDied(f"Garage cannot start because port {port} is in use.")
+        # Garage never deletes the blocks that it was writing when it was killed.
+        for path in (self.folder / "data").glob("*/*/*.tmp*"):
+            path.unlink()
         # A crash during the first start can leave half a key pair, which Garage does not repair. The layout
         # names the node by its key, so both are created again. Objects depend on neither.
         keys = [self.folder / "metadata" / name for name in ("node_key", "node_key.pub")]

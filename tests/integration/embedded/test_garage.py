@@ -126,6 +126,19 @@ async def test_objects_survive_a_crash(garage: Stack, bucket: Storage, truncated
     assert await _load(bucket, "kept") == BODY
 
 
+async def test_restart_removes_partly_written_blocks(garage: Stack, bucket: Storage) -> None:
+    await bucket.put("kept", BODY)
+    await garage.stop_process("s3")
+    block = next((garage.folder / "s3/data").glob("*/*/*"))
+    partial = block.with_suffix(".tmp9c7083de")
+    partial.write_bytes(BODY[:100])
+
+    await garage.resume_process("s3")
+
+    assert not partial.exists()
+    assert await _load(bucket, "kept") == BODY
+
+
 async def test_start_fails_at_once_if_a_port_is_in_use(garage: Stack) -> None:
     await garage.stop_process("s3")
     with socket.create_server((LOOPBACK, garage.port("s3"))), pytest.raises(StackError, match="is in use"):
