@@ -118,6 +118,11 @@ async def test_pipeline_cost_stays_bounded_with_an_open_snapshot(
     async with pool.acquire() as reader, pool.acquire() as conn:
         pipeline = PipelineRunner(conn, dataset, run_id)
         async with reader.transaction(isolation="repeatable_read", readonly=True):
+            # Keep autovacuum away: after its ANALYZE, the buffers read for new plans would count as growth.
+            await reader.execute(
+                "LOCK outbox_batches, jobs, job_attempts, dispatches, bus_state, lane_checkpoints "
+                "IN SHARE UPDATE EXCLUSIVE MODE"
+            )
             await reader.fetch("SELECT id FROM jobs LIMIT 1")
             for _ in range(JOBS // (BATCHES * BATCH) - 1):
                 await pipeline.run_iteration()
