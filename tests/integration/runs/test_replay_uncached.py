@@ -16,7 +16,12 @@ from tests.replay.scenarios import SCENARIOS, Scenario
 from tests.support.databases import Database
 from tests.support.registry.run_harness import RunHarness
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    # An eviction cancels local activities, and the SDK warns if one has just finished.
+    pytest.mark.filterwarnings("ignore:Cannot find activity to cancel for token b.local_act_:UserWarning"),
+]
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.histories[0])
