@@ -1,6 +1,6 @@
 """The event bus metrics that are read from PostgreSQL and Redis on each Prometheus scrape."""
 
-from contextlib import aclosing, suppress
+from contextlib import suppress
 
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
@@ -16,7 +16,7 @@ async def collect_bus_metrics(pool: Pool, redis_url: str) -> list[Metric]:
         bus = await checkpoints.get_bus_status(conn)
     retention_s = None
     with suppress(RedisError, OSError):
-        async with aclosing(stream.connect(redis_url)) as redis:
+        async with stream.open_client(redis_url) as redis:
             retention_s = await stream.get_oldest_entry_age_s(redis)
     retention = GaugeMetricFamily("bridge_retention_seconds", "Age of the oldest stream entry.", retention_s)
     return [*bus_metrics(bus), retention]

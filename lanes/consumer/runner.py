@@ -26,10 +26,12 @@ async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
 
     An outage of PostgreSQL or Redis raises an exception, so that the caller can restart the consumer.
     """
-    redis = stream.connect(config.redis_url, block_s=base.IDLE_WAIT.total_seconds())
     try:
-        pool = await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}")
-        async with pool, pool.acquire() as conn:
+        async with (
+            stream.open_client(config.redis_url, block_s=base.IDLE_WAIT.total_seconds()) as redis,
+            await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}") as pool,
+            pool.acquire() as conn,
+        ):
             await checkpoints.set_stall_timeout(conn, base.STALL_TIMEOUT)
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
             consumer = OrderedConsumer if sink.is_ordered else UnorderedConsumer
@@ -38,4 +40,3 @@ async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
     finally:
         # The lane may have stalled on a cached event. Only attempts on a pending entry are counted.
         config.cache.clear()
-        await redis.aclose()

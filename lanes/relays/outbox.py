@@ -83,15 +83,12 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
     Raises:
         Invalid: The Redis server is not supported.
     """
-    redis = stream.connect(config.redis_url)
-    try:
+    async with stream.open_client(config.redis_url) as redis:
         await stream.check_server(redis)
         pool = await open_pool(config.database_url, size=1, name="runlane-relay", planner=PLANNER_SETTINGS)
         async with pool, pool.acquire() as conn:
             publisher = stream.StreamPublisher(redis, cap=config.cap)
             await OutboxRelay(conn, publisher, cap=config.cap, cache=config.cache).run(stop)
-    finally:
-        await redis.aclose()
 
 
 @dataclass(frozen=True, slots=True)

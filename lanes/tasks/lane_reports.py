@@ -1,7 +1,7 @@
 """The task that periodically saves each event consumer's statistics, such as its backlog, in PostgreSQL."""
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
@@ -27,7 +27,7 @@ CLEANUP_INTERVAL: Final = timedelta(hours=1)
 async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> None:
     """Periodically save the event consumers' counters to the database, and once more when `stop` is set."""
     clock, next_cleanup = asyncio.get_running_loop().time, 0.0
-    async with aclosing(stream.connect(config.redis_url)) as redis:
+    async with stream.open_client(config.redis_url) as redis:
         while not stop.is_set():
             await write_reports(pool, redis, config.counters)
             if clock() >= next_cleanup:

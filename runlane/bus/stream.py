@@ -235,6 +235,17 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
     )
 
 
+@asynccontextmanager
+async def open_client(url: str, *, block_s: float = 0.0) -> AsyncIterator[Redis]:
+    """Yield a client from `connect` and close it afterwards, even if the task is cancelled while closing."""
+    redis = connect(url, block_s=block_s)
+    try:
+        yield redis
+    finally:
+        # redis-py disconnects in a new task. Cancelling that task before it starts leaves the socket open.
+        await asyncio.shield(redis.aclose())
+
+
 def is_permanent_error(error: Exception) -> bool:
     """Return whether retrying a Redis command is pointless, for example because a key has the wrong type."""
     # redis-py raises subclasses of ResponseError for most temporary errors. The others are matched by

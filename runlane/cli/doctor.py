@@ -32,12 +32,12 @@ async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> lis
 
 
 async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:
-    redis = stream.connect(settings.redis_url or "redis://127.0.0.1")
     try:
         pool = await open_pool(settings.database_system_url, size=1, name="runlane-doctor")
         try:
             # Use one snapshot, because a running system changes between statements.
             async with (
+                stream.open_client(settings.redis_url or "redis://127.0.0.1") as redis,
                 pool.acquire() as conn,
                 conn.transaction(isolation="repeatable_read", readonly=True),
             ):
@@ -49,8 +49,6 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckR
             f"The check could not run: {describe_error(error)} Check PostgreSQL and Redis, then try again."
         )
         return [CheckResult("invariants", CheckLevel.FAIL, detail)]
-    finally:
-        await redis.aclose()
     if not violations:
         return [CheckResult("invariants", CheckLevel.OK, f"All {len(INVARIANTS)} invariants hold.")]
     return [

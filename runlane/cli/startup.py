@@ -214,7 +214,7 @@ async def _check_redis(settings: Settings) -> str | None:
     from runlane.bus import stream
 
     try:
-        async with stream.connect(settings.redis_url) as redis:
+        async with stream.open_client(settings.redis_url) as redis:
             await redis.ping()
     except (TypeError, ValueError) as error:
         return f"A parameter is invalid ({error}). Correct or remove it."

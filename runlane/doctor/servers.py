@@ -79,14 +79,12 @@ async def check_redis(settings: Settings) -> list[CheckResult]:
     """Check that Redis is a single primary with persistence and without eviction."""
     if not settings.redis_url:
         return [CheckResult("redis", CheckLevel.FAIL, f"RUNLANE_REDIS_URL {UNSET}")]
-    client = stream.connect(settings.redis_url)
     try:
-        info = await client.info()
+        async with stream.open_client(settings.redis_url) as client:
+            info = await client.info()
     except (redis.exceptions.RedisError, OSError) as error:
         detail = f"Cannot connect: {describe_error(error)} Check RUNLANE_REDIS_URL and the server."
         return [CheckResult("redis", CheckLevel.FAIL, detail)]
-    finally:
-        await client.aclose()
     fields = {str(name): str(value) for name, value in info.items()}
     return [*_evaluate_redis(fields), *_evaluate_memory(fields, settings.stream_max_length)]
 

@@ -17,6 +17,7 @@ from runlane.events import BusEvent, Envelope
 from runlane.events.wire import to_fields
 from runlane.settings import Settings
 from tests.support.bus.event_bus import entries, sequences
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
@@ -240,3 +241,21 @@ async def test_redis_client_does_not_retry(settings: Settings) -> None:
         assert options["socket_timeout"] == 2 + stream.COMMAND_TIMEOUT_S
     finally:
         await client.aclose()
+
+
+async def test_redis_client_is_closed_if_cancelled_while_closing(settings: Settings, redis: Redis) -> None:
+    clients: dict[int, Redis] = {}  # Keeps the garbage collector from closing the connection.
+
+    async def use() -> None:
+        async with stream.open_client(settings.redis_url) as client:
+            clients[await client.client_id()] = client
+            task.cancel()
+
+    async def is_disconnected() -> bool:
+        return not await redis.client_list(client_id=list(map(str, clients)))
+
+    task = asyncio.create_task(use())
+    await asyncio.wait([task])
+
+    assert task.cancelled()
+    await until(is_disconnected)
