@@ -17,6 +17,7 @@ import psutil
 
 from benchmarks.report import Bound
 from runlane.core.processes import python_argv
+from runlane.embedded.selection import read_records
 
 LIMIT_MIB: Final = 900
 SETTLE_S: Final = 10.0
@@ -33,10 +34,13 @@ class IdleStack:
     pss_mib: float
     rss_mib: float
     """The sum over all processes, which counts a shared page many times."""
+    servers: list[str]
+    """The name, version and source of each server. They change if conda-forge is not available."""
 
     def line(self) -> str:
         return (
             f"Started in {self.startup_s:.1f} s; idle PSS {self.pss_mib:.0f} MiB, RSS {self.rss_mib:.0f} MiB"
+            f" with {', '.join(self.servers)}"
         )
 
     def bound(self) -> Bound:
@@ -65,7 +69,8 @@ async def _measure_start(state_dir: str) -> IdleStack:
         await supervisor.stderr.readuntil(b"scan: ready")
         startup_s = time.monotonic() - began
         await asyncio.sleep(SETTLE_S)
-        return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)))
+        servers = [f"{binary} ({binary.source})" for binary in read_records(Path(state_dir)).values()]
+        return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)), servers)
     except asyncio.IncompleteReadError as error:
         raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
     finally:

@@ -34,7 +34,7 @@ async def select_binaries(
     Raises:
         StackError: A variable is invalid, or there is no supported executable that can read a server's data.
     """
-    requested, records = _requested_source(env), _read_records(folder)
+    requested, records = _requested_source(env), read_records(folder)
     # Report a wrong path before spending time on a download.
     chosen = await _locate_all(folder, {name: Source.PATH for name in servers if _has_path(name, env)}, env)
     others = [name for name in servers if name not in chosen]
@@ -113,7 +113,7 @@ async def _locate_all(
 
 
 def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -> Binary:
-    previous = _read_records(folder).get(server) if (folder / server).exists() else None
+    previous = read_records(folder).get(server) if (folder / server).exists() else None
     remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
     if (binary := binaries.from_variable(server, env)) is None:
         if source is Source.PATH and previous is not None:
@@ -155,7 +155,7 @@ def _can_replace(binary: Binary, previous: Binary) -> bool:
 def _existing_source(folder: Path, server: str) -> Source | None:
     if not (folder / server).exists():
         return None
-    record = _read_records(folder).get(server)
+    record = read_records(folder).get(server)
     return Source.WHEELS if record is None else record.source  # Earlier versions kept no record.
 
 
@@ -176,13 +176,18 @@ def _conda_packages(folder: Path) -> conda.PackageSet:
     """Return a state folder's conda packages, which are the legacy ones if those wrote any of its data."""
     is_legacy = any(
         conda.LEGACY_PACKAGES.folder_name in record.path.parts
-        for server, record in _read_records(folder).items()
+        for server, record in read_records(folder).items()
         if _existing_source(folder, server) is Source.CONDA_FORGE
     )
     return conda.LEGACY_PACKAGES if is_legacy else conda.PACKAGES
 
 
-def _read_records(folder: Path) -> dict[str, Binary]:
+def read_records(folder: Path) -> dict[str, Binary]:
+    """Return the executables that were last chosen for a state folder, by server name.
+
+    Raises:
+        StackError: The record is unreadable.
+    """
     path = folder / _RECORD_FILE
     try:
         return _RECORDS.validate_json(path.read_bytes())
