@@ -7,14 +7,17 @@ import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
+from unittest.mock import AsyncMock
+from uuid import UUID, uuid4
 
 import httpx2
 import psutil
 import pytest
 
+from activities.sweeps import SweepActivities
 from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.embedded.errors import StackError
@@ -22,8 +25,11 @@ from runlane.embedded.garage import GarageStore
 from runlane.embedded.state import LOOPBACK
 from runlane.embedded.supervisor import Stack
 from runlane.embedded.urls import EXTERNAL_VARIABLES
+from runlane.maintenance import retention
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import CorruptObject, Storage, StorageRejected
+from runlane.storage import CorruptObject, Storage, StorageRejected, object_key
+from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.servers.sources import CONDA_FORGE, require_conda_servers, stack_environment
 from tests.support.waiting import WAIT_S
 
@@ -82,6 +88,42 @@ async def test_objects_are_listed_in_pages_and_deleted_in_bulk(bucket: Storage) 
 
     assert [item.key for item in page if item.last_modified] == ["a/2 +", "a/3"]
     assert await bucket.keys("a/") == ["a/2 +"]
+
+
+async def test_sweep_deletes_unreferenced_results_once_they_are_old(
+    bucket: Storage,
+    sweeps: SweepHarness,
+    workspace_id: UUID,
+    settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 2)
+    activities = SweepActivities(
+        sweeps.pool, sweeps.temporal, replace(sweeps.buckets, results=bucket), settings.sweep_config
+    )
+    unrelated = f"{workspace_id}/notes.txt"
+    before = datetime.now(UTC) - timedelta(milliseconds=1)  # Garage rounds times down to milliseconds.
+    for key in (unrelated, *(object_key(workspace_id, uuid4()) for _ in range(4))):
+        await bucket.put(key, b"x")
+
+    async def sweep_older_than(cutoff: datetime) -> SweepCounts:
+        # Garage's objects cannot be backdated, so the cutoff moves instead.
+        monkeypatch.setattr(retention, "days_ago", AsyncMock(return_value=cutoff))
+        return await replace(sweeps, activities=activities).sweep(SweepPart.STAGED_OBJECTS)
+
+    assert await sweep_older_than(before) == SweepCounts(examined=5, changed=0)
+    assert await sweep_older_than(datetime.now(UTC)) == SweepCounts(examined=5, changed=4)
+    assert await bucket.keys() == [unrelated]
+
+
+async def test_large_presigned_upload_is_read_back(bucket: Storage) -> None:
+    body = os.urandom(12 * 2**20 + 1)
+
+    url = await bucket.upload_url("result", len(body))
+    async with httpx2.AsyncClient(trust_env=False, timeout=WAIT_S) as http:
+        (await http.put(url, content=body)).raise_for_status()
+
+    assert await _load(bucket, "result", body) == body
 
 
 async def test_presigned_url_accepts_only_the_signed_size(bucket: Storage) -> None:
