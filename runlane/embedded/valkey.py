@@ -1,5 +1,7 @@
 """The embedded Valkey server, which stores the event stream."""
 
+import asyncio
+
 import redis.asyncio
 import redis.exceptions
 
@@ -55,4 +57,4 @@ class ValkeyServer(EmbeddedServer):
         except (redis.exceptions.RedisError, OSError) as error:
             raise errors.Unavailable(f"The Valkey server is not ready: {error}") from error
         finally:
-            await client.aclose()
+            await asyncio.shield(client.aclose())  # See `runlane.bus.stream.open_client`.
