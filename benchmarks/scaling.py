@@ -222,6 +222,7 @@ async def measure(
     points.append(await bench.measure("scan_batches", load.jobs, load, SCAN_BATCH_RUNS, concurrency=1))
     for count in sorted(set(map(scaled, WORKSPACES))):
         await bench.add_tenants(count, SMALL_RUN_JOBS)
+        await bench.settle()
         load, runs = Load(SMALL_RUN_JOBS, SMALL_RUN_JOBS), max(count, scaled(MIN_SMALL_RUNS))
         points.append(await bench.measure("workspaces", count, load, runs, CONCURRENT_RUNS))
     for count in WORKERS:
@@ -229,6 +230,7 @@ async def measure(
         await bench.measure("warm-up", count, Load(1, scaled(8 * count)), runs=1, concurrency=1)
         for curve, wait_ms in (("workers", 0), ("workers_waiting", WAIT_MS)):
             load = Load(25, scaled(WORKER_RUN_JOBS), sleep_ms=wait_ms)
+            await bench.settle()
             points.append(await bench.measure(curve, count, load, WORKER_RUNS, WORKER_RUNS))
     return Scaling(points)
 
