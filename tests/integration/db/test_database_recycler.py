@@ -74,7 +74,8 @@ async def test_pool_is_like_new_in_the_next_test(database_recycler: DatabaseRecy
         pool = await database_recycler.pool({})
         async with pool.acquire() as first, pool.acquire() as second:
             states += [await first.fetchrow(SESSION_STATE), await second.fetchrow(SESSION_STATE)]
-            await first.execute(change)
+        # asyncpg may raise if a connection is lost just as it is released, so the other one must be idle.
+        await pool.execute(change)
         await database_recycler.release()
 
     assert states == [states[0]] * 4
