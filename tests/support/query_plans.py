@@ -20,7 +20,19 @@ async def count_discarded_rows(db: Pool | Connection, sql: str, *args: object) -
     return sum(_discarded_rows(explained["Plan"]))
 
 
-def _discarded_rows(node: Mapping[str, Any]) -> Iterator[float]:
-    yield from (value * node["Actual Loops"] for name, value in node.items() if "Rows Removed" in name)
+async def count_rows_read(db: Pool | Connection, table: str, sql: str, *args: object) -> float:
+    """Execute a statement, and return how many rows its scans of one table returned."""
+    (explained,) = await db.fetchval(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", *args)
+    scans = (node for node in _nodes(explained["Plan"]) if node.get("Relation Name") == table)
+    return float(sum(node["Actual Rows"] * node["Actual Loops"] for node in scans))
+
+
+def _nodes(node: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    yield node
     for child in node.get("Plans", ()):
-        yield from _discarded_rows(child)
+        yield from _nodes(child)
+
+
+def _discarded_rows(root: Mapping[str, Any]) -> Iterator[float]:
+    for node in _nodes(root):
+        yield from (value * node["Actual Loops"] for name, value in node.items() if "Rows Removed" in name)

@@ -59,16 +59,22 @@ WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")
   AND NOT o.entry ? 'projects' AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
 
+# Most runs match no trigger, and their targets are then not read. The planner expects a new run to have a
+# single target, and would otherwise look for triggers once per target.
 _QUEUE_RUN_END: Final = f"""
+WITH matching AS MATERIALIZED (
+  SELECT d.workspace_id, d.id, h.hops, o.rule
+  FROM job_histories h
+  JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
+  CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+  WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
+    AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
+)
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
-SELECT d.workspace_id, d.id, least(h.hops + 1, {HOPS_EXCEEDED}), $2, o.rule, h.id, t.id
-FROM job_histories h
-JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
-CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-JOIN run_targets r ON r.run_id = h.id
+SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2, m.rule, $1, t.id
+FROM matching m, run_targets r
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
-WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
-  AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
+WHERE r.run_id = $1 AND EXISTS (SELECT FROM matching)
 """
 
 

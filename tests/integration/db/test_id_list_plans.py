@@ -10,11 +10,12 @@ import pytest_asyncio
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
 from runlane.knowledge import truth
 from runlane.projects import membership
+from runlane.registry.definitions import trigger_queue
 from runlane.registry.inventory import assets, triage
 from runlane.registry.policies import rate_limits
 from tests.support.databases import Database
 from tests.support.factories import insert_workspace
-from tests.support.query_plans import count_discarded_rows
+from tests.support.query_plans import count_discarded_rows, count_rows_read
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # Rows are inserted without events.
 
@@ -145,6 +146,25 @@ async def test_name_lookups_read_only_the_chosen_targets(pool: Pool, new: UUID) 
 
     assert await count_discarded_rows(pool, assets._KNOWN_NAMES, new, targets, 10) <= CHOSEN
     assert await count_discarded_rows(pool, rate_limits._NAMES, new, targets) <= CHOSEN
+
+
+async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, new: UUID) -> None:
+    run_id = (await choose(pool, new, "job_histories"))[0]
+    await pool.execute(
+        "INSERT INTO run_targets SELECT workspace_id, $2, id FROM targets WHERE workspace_id = $1",
+        new,
+        run_id,
+    )
+    await pool.execute(
+        "INSERT INTO workflow_definitions (workspace_id, name, body) VALUES ($1, 'follow-up', $2)",
+        new,
+        {"on": ["run.failed"]},
+    )
+    statement = ("run_targets", trigger_queue._QUEUE_RUN_END, run_id)
+
+    assert await count_rows_read(pool, *statement, "run.completed") == 0
+    assert await count_rows_read(pool, *statement, "run.failed") == ROWS
+    assert await pool.fetchval("SELECT count(*) FROM pending_triggers WHERE run_id = $1", run_id) == ROWS
 
 
 async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UUID) -> None:
