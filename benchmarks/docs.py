@@ -25,6 +25,13 @@ def _throughput(document: Document) -> str:
     return f"{throughput.table(document)}\n\n{_bounds(document, parts=('throughput',))}"
 
 
+def _idle(document: Document) -> str:
+    idle = document["idle"]
+    servers = f"Servers: {', '.join(idle['servers'])}."
+    startup = f"The first start took {idle['startup_s']:.1f} s."
+    return "\n".join((_bounds(document, parts=("idle",)), servers, startup))
+
+
 def _lists(document: Document) -> str:
     ratios = [bound["value"] for bound in document["bounds"]["lists"]]
     limit = document["bounds"]["lists"][0]["limit"]
@@ -41,7 +48,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "throughput"): ("bench", _throughput),
     Section(README, "latency"): ("bench", partial(_bounds, parts=("latency",))),
-    Section(README, "idle"): ("bench", partial(_bounds, parts=("idle",))),
+    Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", partial(_bounds, parts=("growth",))),
     Section(README, "bridge"): ("bench", partial(_bounds, parts=("bus", "deliveries"))),
     Section(README, "work"): ("bench", partial(_bounds, parts=("work",))),
