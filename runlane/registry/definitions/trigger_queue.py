@@ -60,7 +60,7 @@ WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")
 """
 
 # Most runs match no trigger, and their targets are then not read. The planner expects a new run to have a
-# single target, and would otherwise look for triggers once per target.
+# single target, and would otherwise look for triggers once per target. OFFSET 0 forces a lookup by id.
 _QUEUE_RUN_END: Final = f"""
 WITH matching AS MATERIALIZED (
   SELECT d.workspace_id, d.id, h.hops, o.rule
@@ -73,8 +73,8 @@ WITH matching AS MATERIALIZED (
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
 SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2, m.rule, $1, t.id
 FROM matching m, run_targets r
-JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
-WHERE r.run_id = $1 AND EXISTS (SELECT FROM matching)
+CROSS JOIN LATERAL (SELECT id, deleted_at FROM targets WHERE id = r.target_id OFFSET 0) t
+WHERE r.run_id = $1 AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """
 
 

@@ -31,6 +31,9 @@ WITH run AS (
 ), target AS (
   INSERT INTO targets (workspace_id, kind, value)
   SELECT $1, 'domain', n || '.test' FROM generate_series(1, $2) n RETURNING id, value
+), run_target AS (
+  INSERT INTO run_targets (workspace_id, run_id, target_id)
+  SELECT $1, r.id, t.id FROM target t, run r WHERE r.name = '1.test'
 ), asset AS (
   INSERT INTO assets (workspace_id, target_id, run_id, value, first_seen, last_seen)
   SELECT $1, t.id, r.id, t.value, now(), now() FROM target t JOIN run r ON r.name = t.value
@@ -148,23 +151,36 @@ async def test_name_lookups_read_only_the_chosen_targets(pool: Pool, new: UUID) 
     assert await count_discarded_rows(pool, rate_limits._NAMES, new, targets) <= CHOSEN
 
 
-async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, new: UUID) -> None:
-    run_id = (await choose(pool, new, "job_histories"))[0]
-    await pool.execute(
-        "INSERT INTO run_targets SELECT workspace_id, $2, id FROM targets WHERE workspace_id = $1",
-        new,
-        run_id,
-    )
+@pytest_asyncio.fixture
+async def run_id(pool: Pool, new: UUID) -> UUID:
+    """A run of all targets of the new workspace, which has a trigger for failed runs."""
+    run_id: UUID = await pool.fetchval("SELECT run_id FROM run_targets WHERE workspace_id = $1", new)
     await pool.execute(
         "INSERT INTO workflow_definitions (workspace_id, name, body) VALUES ($1, 'follow-up', $2)",
         new,
         {"on": ["run.failed"]},
     )
+    return run_id
+
+
+async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, run_id: UUID) -> None:
     statement = ("run_targets", trigger_queue._QUEUE_RUN_END, run_id)
 
     assert await count_rows_read(pool, *statement, "run.completed") == 0
     assert await count_rows_read(pool, *statement, "run.failed") == ROWS
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers WHERE run_id = $1", run_id) == ROWS
+
+
+async def test_run_end_looks_up_each_target_by_id(
+    database: Database, planner: Mapping[str, str], new: UUID, run_id: UUID
+) -> None:
+    async with (
+        await open_pool(database.api, size=1, name="test", planner=planner) as api_pool,
+        workspace_transaction(api_pool, new) as conn,
+    ):
+        read = await count_rows_read(conn, "targets", trigger_queue._QUEUE_RUN_END, run_id, "run.failed")
+
+    assert read == ROWS
 
 
 async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UUID) -> None:
