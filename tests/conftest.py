@@ -1,9 +1,11 @@
 """Fixtures of all tests: one embedded stack per session, an empty database per test."""
 
+import asyncio
 import gc
 import logging
 import os
 import signal
+import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import cache
@@ -161,6 +163,26 @@ def _no_signal_handler_formatting() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
             "signal._int_to_enum", lambda value, kind: value if callable(value) else to_enum(value, kind)
+        )
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_connections_leaked_by_asyncio() -> Iterator[None]:
+    """asyncio leaks a connection if its server closes between accepting it and creating its transport."""
+    start_transport = vars(asyncio.selector_events.BaseSelectorEventLoop)["_accept_connection2"]
+
+    async def start_unless_closed(
+        loop: asyncio.AbstractEventLoop, factory: object, connection: socket.socket, *options: object
+    ) -> None:
+        if any(isinstance(option, asyncio.Server) and not option.sockets for option in options):
+            connection.close()
+        else:
+            await start_transport(loop, factory, connection, *options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            "asyncio.selector_events.BaseSelectorEventLoop._accept_connection2", start_unless_closed
         )
         yield
 

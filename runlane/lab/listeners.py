@@ -66,6 +66,7 @@ class TcpServer:
         task = asyncio.create_task(self._run(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())  # The task may never start.
 
     async def _run(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -75,8 +76,6 @@ class TcpServer:
             await writer.wait_closed()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             log.debug("lab_connection_broken", reason=repr(error))
-        finally:
-            writer.transport.abort()
 
 
 class _BadRequestError(Exception):

@@ -50,25 +50,35 @@ async def serve_metrics(process: str, host: str, port: int) -> AsyncIterator[Non
         yield
     finally:
         server.close()
+        endpoint.is_closed = True
         for task in endpoint.connections:
             task.cancel()
         await asyncio.gather(*endpoint.connections, return_exceptions=True)
+
+
+def _close_now(writer: asyncio.StreamWriter) -> None:
+    # asyncio fails to abort a connection that it has already closed after sending buffered data.
+    if writer.transport.get_write_buffer_size():
+        writer.transport.abort()
+    else:
+        writer.close()
 
 
 class _Endpoint:
     def __init__(self, process: str) -> None:
         self._process = process
         self._lock = asyncio.Lock()  # Concurrent scrapes must not exhaust a connection pool.
+        self.is_closed = False
         self.connections: set[asyncio.Task[None]] = set()
 
     def handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self.connections) >= MAX_CONNECTIONS:
+        if self.is_closed or len(self.connections) >= MAX_CONNECTIONS:
             writer.close()
             return
         task = asyncio.create_task(self._serve_request(reader, writer))
         self.connections.add(task)
         task.add_done_callback(self.connections.discard)
-        task.add_done_callback(lambda _: writer.transport.abort())
+        task.add_done_callback(lambda _: _close_now(writer))
 
     async def _serve_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):

@@ -15,7 +15,7 @@ from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
 from runlane.embedded.processes import ProcessSpec
 from tests.e2e.installation import Installation, until
-from tests.support.tcp_proxy import forward
+from tests.support.tcp import forward, serve_tcp
 
 RETRYABLE = frozenset({409, 429, 503})
 """409 means that another replica is handling the same request."""
@@ -50,13 +50,9 @@ async def load_balancer(port: int, backends: Sequence[int]) -> AsyncIterator[Non
             with suppress(OSError):
                 await forward(reader, writer, "127.0.0.1", backends[(turn + offset) % len(backends)])
                 return
-        writer.close()
 
-    server = await asyncio.start_server(serve, "127.0.0.1", port)
-    try:
+    async with serve_tcp(serve, port=port):
         yield
-    finally:
-        server.close()
 
 
 @dataclass

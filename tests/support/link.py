@@ -5,6 +5,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final, Self
 
+from tests.support.tcp import serve_tcp
+
 _CHUNK: Final = 65_536
 
 
@@ -16,7 +18,6 @@ class Link:
         self._passing = asyncio.Event()
         self._passing.set()
         self._writers: set[asyncio.StreamWriter] = set()
-        self._relays: set[asyncio.Task[None]] = set()
         self._dropped: set[asyncio.StreamWriter] = set()
         self.port = 0
 
@@ -25,15 +26,11 @@ class Link:
     async def to(cls, host: str, port: int) -> AsyncIterator[Self]:
         """Open a relay to a server. Clients connect to the relay's `port`."""
         link = cls(host, port)
-        listener = await asyncio.start_server(link._connect, "127.0.0.1", 0)
-        link.port = listener.sockets[0].getsockname()[1]
-        try:
-            yield link
-        finally:
-            listener.close()
-            link.restore()
-            if link._relays:
-                await asyncio.wait(link._relays)
+        async with serve_tcp(link._relay) as link.port:
+            try:
+                yield link
+            finally:
+                link.restore()
 
     def cut(self) -> None:
         self._passing.clear()
@@ -52,13 +49,8 @@ class Link:
             writer.transport.abort()
         self._passing.set()
 
-    def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        relay = asyncio.create_task(self._relay(reader, writer))
-        self._relays.add(relay)
-        relay.add_done_callback(self._relays.discard)
-
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with self._track(writer), suppress(OSError):  # The server may be down.
+        with self._track(writer):
             await self._passing.wait()
             upstream_reader, upstream_writer = await asyncio.open_connection(*self._server)
             with self._track(upstream_writer):

@@ -33,6 +33,7 @@ from tests.support.bus.event_bus import (
     sequences,
     wait_for_checkpoint,
 )
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
@@ -54,11 +55,9 @@ class ReplyDroppingProxy:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:
         """Run the proxy and yield its URL."""
-        server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-        port = server.sockets[0].getsockname()[1]
         credentials = self._server.netloc.rpartition("@")[0]
-        netloc = f"{credentials}@127.0.0.1:{port}" if credentials else f"127.0.0.1:{port}"
-        async with server:
+        async with serve_tcp(self._serve) as port:
+            netloc = f"{credentials}@127.0.0.1:{port}" if credentials else f"127.0.0.1:{port}"
             yield urlunsplit(self._server._replace(netloc=netloc))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -74,11 +73,8 @@ class ReplyDroppingProxy:
                     return
                 writer.write(reply)
                 await writer.drain()
-        except OSError:
-            return
         finally:
             upstream_writer.close()
-            writer.close()
 
 
 @pytest.mark.parametrize("min_transaction_events", [1, 100])

@@ -21,7 +21,7 @@ from runlane.settings import Settings
 from tests.support.databases import Database
 from tests.support.ports import free_port
 from tests.support.scanner.worker_harness import serve_api
-from tests.support.tcp_proxy import forward
+from tests.support.tcp import serve_proxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -65,15 +65,8 @@ def via_port(port: int, url: str) -> str:
 async def forwarded(port: int, url: str) -> AsyncIterator[None]:
     """Forward a local port to the database."""
     at = urlsplit(url)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await forward(reader, writer, str(at.hostname), at.port or 0)
-
-    server = await asyncio.start_server(serve, "127.0.0.1", port)
-    try:
+    async with serve_proxy(str(at.hostname), at.port or 0, port=port):
         yield
-    finally:
-        server.close()
 
 
 async def status(settings: Settings, path: str) -> tuple[int, object]:

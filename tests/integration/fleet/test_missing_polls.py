@@ -3,10 +3,9 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from uuid import UUID
 
@@ -42,6 +41,7 @@ from tests.support.scanner.worker_host import (
     next_message,
     open_stream,
 )
+from tests.support.tcp import forward, serve_tcp
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -297,46 +297,34 @@ async def send_heartbeats(host: RawGatewayClient) -> AsyncIterator[None]:
 class FlakyProxy:
     """A TCP proxy that can silently break its existing connections while accepting new ones."""
 
+    target_port: int
     address: str = ""
-    pipes: set[asyncio.Task[None]] = field(default_factory=set)
-    writers: list[asyncio.StreamWriter] = field(default_factory=list)
-    inner: list[asyncio.StreamWriter] = field(default_factory=list)
+    relays: set[asyncio.Task[None]] = field(default_factory=set)
 
     def break_connections(self) -> None:
         """Close the upstream connections without notifying the clients."""
-        for pipe in self.pipes:
-            pipe.cancel()
-        for writer in self.inner:
-            writer.close()
+        for relay in self.relays:
+            relay.cancel()
 
-    async def forward(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", port)
-        self.writers.append(writer)
-        self.inner.append(inner_writer)
-        for ends in ((reader, inner_writer), (inner_reader, writer)):
-            self.pipes.add(asyncio.create_task(_pipe(*ends)))
-
-
-async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):
-        while data := await reader.read(65_536):
-            writer.write(data)
-            await writer.drain()
-        writer.close()
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        relay = asyncio.create_task(forward(reader, writer, "127.0.0.1", self.target_port))
+        self.relays.add(relay)
+        await asyncio.wait([relay])
+        if relay.cancelled():
+            await asyncio.Event().wait()
+        await relay
 
 
 @asynccontextmanager
-async def open_proxy(port: int) -> AsyncIterator[FlakyProxy]:
-    proxy = FlakyProxy()
-    server = await asyncio.start_server(partial(proxy.forward, port), "127.0.0.1", 0)
-    proxy.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    async with server:
-        yield proxy
+async def open_proxy(target_port: int) -> AsyncIterator[FlakyProxy]:
+    proxy = FlakyProxy(target_port)
+    try:
+        async with serve_tcp(proxy.serve) as port:
+            proxy.address = f"127.0.0.1:{port}"
+            yield proxy
+    finally:
         proxy.break_connections()
-        for writer in [*proxy.writers, *proxy.inner]:
-            writer.close()
-            with suppress(OSError):
-                await writer.wait_closed()
+        await asyncio.gather(*proxy.relays, return_exceptions=True)
 
 
 @asynccontextmanager

@@ -33,9 +33,9 @@ from tests.support.scanner.probe_servers import (
     page,
     serve_dns,
     serve_http,
-    serve_tcp,
     server_context,
 )
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

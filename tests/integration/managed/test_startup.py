@@ -23,6 +23,7 @@ from runlane.worker import run_core, run_results
 from tests.support.databases import database_url
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.tls import Authority
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration
@@ -127,22 +128,18 @@ async def test_pooler_problems_are_named(settings: Settings, authority: Authorit
 async def test_process_stops_while_a_server_is_silent(
     settings: Settings, run: Callable[[Settings, asyncio.Event], Awaitable[None]], name: str, form: str
 ) -> None:
-    stop, connections = asyncio.Event(), []
+    stop, connected = asyncio.Event(), asyncio.Event()
 
-    def accept(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        connections.append(writer)
+    async def stay_silent(_reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
         stop.set()
+        connected.set()
+        await asyncio.Event().wait()
 
-    server = await asyncio.start_server(accept, "127.0.0.1", 0)
-    silent = form.format(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-    try:
-        async with asyncio.timeout(SHUTDOWN_TIMEOUT_S - 5):
-            await run(settings.model_copy(update={name: silent}), stop)
-    except* StoppedDuringStartup:
-        pass
-    finally:
-        server.close()
-        for connection in connections:
-            connection.close()
+    async with serve_tcp(stay_silent) as port:
+        try:
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT_S - 5):
+                await run(settings.model_copy(update={name: form.format(f"127.0.0.1:{port}")}), stop)
+        except* StoppedDuringStartup:
+            pass
 
-    assert connections
+    assert connected.is_set()

@@ -17,6 +17,7 @@ from runlane.storage import Storage
 from runlane.worker import run_core, run_results
 from tests.support.factories import insert_target
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -48,9 +49,8 @@ async def results(settings: Settings) -> AsyncIterator[None]:
 @asynccontextmanager
 async def listening() -> AsyncIterator[int]:
     """Listen on a loopback port and yield its number."""
-    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
-    async with server:
-        yield server.sockets[0].getsockname()[1]
+    async with serve_tcp(lambda _reader, _writer: asyncio.sleep(0)) as port:
+        yield port
 
 
 async def scan(harness: WorkerHarness, port: int) -> UUID:

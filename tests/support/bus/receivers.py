@@ -12,6 +12,7 @@ from httpx2 import AsyncClient
 
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.ssrf_guard import open_client
+from tests.support.tcp import serve_tcp
 
 LOOPBACK = EgressPolicy(("127.0.0.0/8", "::1/128"))
 """An egress policy that allows the test receivers."""
@@ -68,38 +69,20 @@ Respond = Callable[[Received], Reply | None]
 @asynccontextmanager
 async def receiver(respond: Respond, tls: ssl.SSLContext | None = None) -> AsyncIterator[Receiver]:
     """Run a receiver for the duration of the block."""
-    served: Receiver | None = None
-    connections: set[asyncio.Task[Any]] = set()
 
     async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        assert served is not None
-        connections.add(task)
-        try:
-            while request := await _request(reader):
-                served.received.append(request)
-                response = respond(request)
-                if response is None:
-                    await asyncio.Event().wait()
-                    continue
-                writer.write(response.wire())
-                await writer.drain()
-        except (EOFError, OSError, asyncio.CancelledError):
-            pass
-        finally:
-            writer.close()
+        while request := await _request(reader):
+            served.received.append(request)
+            response = respond(request)
+            if response is None:
+                await asyncio.Event().wait()
+                continue
+            writer.write(response.wire())
+            await writer.drain()
 
-    server = await asyncio.start_server(handle_connection, "127.0.0.1", 0, ssl=tls, limit=1 << 20)
-    served = Receiver(server.sockets[0].getsockname()[1], "https" if tls else "http")
-    try:
+    async with serve_tcp(handle_connection, tls=tls) as port:
+        served = Receiver(port, "https" if tls else "http")
         yield served
-    finally:
-        server.close()
-        for task in connections:
-            task.cancel()
-        await asyncio.gather(*connections, return_exceptions=True)
-        await server.wait_closed()
 
 
 @asynccontextmanager

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from runlane.probes.job import ProbeResult, RunJob, parse_job
+from tests.support.tcp import serve_tcp
 
 LOOPBACK = ["127.0.0.0/8", "::1/128"]
 
@@ -99,42 +100,6 @@ async def serve_http(
     async with serve_tcp(handler, host=host, tls=tls) as port:
         web.port = port
         yield web
-
-
-@asynccontextmanager
-async def serve_tcp(
-    handler: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any],
-    *,
-    host: str = "127.0.0.1",
-    tls: ssl.SSLContext | None = None,
-) -> AsyncIterator[int]:
-    """Serve TCP on a free port, ignoring broken connections."""
-    writers: set[asyncio.StreamWriter] = set()
-    tasks: set[asyncio.Task[Any]] = set()
-
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        tasks.add(task)
-        writers.add(writer)
-        try:
-            await handler(reader, writer)
-        except (EOFError, OSError, asyncio.CancelledError):
-            pass
-        finally:
-            writer.close()
-
-    server = await asyncio.start_server(accept, host, 0, ssl=tls)
-    try:
-        yield server.sockets[0].getsockname()[1]
-    finally:
-        server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        for writer in writers:
-            writer.transport.abort()
-        await server.wait_closed()
 
 
 Zone = Mapping[str, Mapping[str, Sequence[str]]]

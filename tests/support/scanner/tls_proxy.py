@@ -1,6 +1,5 @@
 """A TLS-terminating proxy for tests."""
 
-import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tests.support.tcp_proxy import forward
+from tests.support.tcp import serve_proxy
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +31,8 @@ async def serve_tls_proxy(port: int, folder: Path) -> AsyncIterator[TlsProxy]:
     context.load_cert_chain(chain)
     context.set_alpn_protocols(["h2"])
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await forward(reader, writer, "127.0.0.1", port)
-
-    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context)
-    try:
-        yield TlsProxy(f"https://localhost:{server.sockets[0].getsockname()[1]}", authority)
-    finally:
-        server.close()
+    async with serve_proxy("127.0.0.1", port, tls=context) as proxy_port:
+        yield TlsProxy(f"https://localhost:{proxy_port}", authority)
 
 
 def write_certificates(folder: Path) -> tuple[Path, Path]:

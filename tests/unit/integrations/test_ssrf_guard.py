@@ -16,6 +16,7 @@ from runlane.integrations.transports.transport import DeliveryRejected, Endpoint
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, sender
 from tests.support.scanner.probe_servers import server_context
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
 
@@ -215,8 +216,10 @@ async def test_cookies_are_not_stored() -> None:
 async def test_next_address_is_tried_when_a_connection_fails() -> None:
     with socket.create_server(("127.0.0.2", 0)) as closed:
         port = closed.getsockname()[1]
-    server = await asyncio.start_server(_respond_once, "127.0.0.3", port)
-    async with server, sender("127.0.0.2", "127.0.0.3") as (client, _):
+    async with (
+        serve_tcp(_respond_once, host="127.0.0.3", port=port),
+        sender("127.0.0.2", "127.0.0.3") as (client, _),
+    ):
         response = await send_request(client, OutboundRequest("GET", f"http://receiver.test:{port}/"))
 
     assert response.status == 204
@@ -225,7 +228,6 @@ async def test_next_address_is_tried_when_a_connection_fails() -> None:
 async def _respond_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     await reader.readuntil(b"\r\n\r\n")
     writer.write(b"HTTP/1.1 204 Fine\r\nConnection: close\r\n\r\n")
-    writer.close()
 
 
 async def test_concurrent_lookups_of_a_slow_name_share_one_thread(

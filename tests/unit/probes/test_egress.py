@@ -9,7 +9,8 @@ from runlane.core.json_values import JsonValue
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget, parse_job
 from runlane.probes.resolver import DnsLookupError
-from tests.support.scanner.probe_servers import LOOPBACK, DnsServer, serve_dns, serve_tcp
+from tests.support.scanner.probe_servers import LOOPBACK, DnsServer, serve_dns
+from tests.support.tcp import serve_tcp
 
 ZONE = {
     "inside.test": {"A": ["10.0.0.1", "169.254.169.254"]},

@@ -12,10 +12,11 @@ from runlane.probes.network_checks import TLS_CHECKS
 from runlane.tools.outcomes import JobReason
 from runlane.tools.records import parse_finding_record
 from tests.support.ports import free_port
-from tests.support.scanner.probe_servers import run_job, serve_tcp, server_context
+from tests.support.scanner.probe_servers import run_job, server_context
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import run_valkey
 from tests.support.servers.nginx import run_nginx
+from tests.support.tcp import serve_tcp
 
 TLS_CHECK_IDS = {check.id for check in TLS_CHECKS}
 WEAK_CIPHERS = "ssl_ciphers DEFAULT:@SECLEVEL=0;"

@@ -28,9 +28,9 @@ from tests.support.scanner.probe_servers import (
     run_job,
     serve_dns,
     serve_http,
-    serve_tcp,
     server_context,
 )
+from tests.support.tcp import serve_tcp
 
 MIB = 1024 * 1024
 

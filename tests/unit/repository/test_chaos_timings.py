@@ -1,14 +1,14 @@
 """Percentiles, bounds and the TCP relay used by the timing measurements."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from math import inf
 
 import pytest
 
 from tests.chaos.bounds import Timings, percentile
 from tests.support.link import Link
+from tests.support.tcp import serve_tcp
 
 
 @pytest.mark.parametrize(
@@ -42,19 +42,9 @@ def test_late_missing_or_faulty_sample_misses_the_bound(
     assert times.line().startswith("ok" if holds else "MISS")
 
 
-@asynccontextmanager
-async def echo() -> AsyncIterator[int]:
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError):
-            while data := await reader.read(100):
-                writer.write(data)
-        await closed(writer)
-
-    server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    try:
-        yield server.sockets[0].getsockname()[1]
-    finally:
-        server.close()
+async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    while data := await reader.read(100):
+        writer.write(data)
 
 
 async def is_ended(reading: asyncio.Task[bytes]) -> bool:
@@ -71,7 +61,7 @@ async def closed(writer: asyncio.StreamWriter) -> None:
 
 
 async def test_cut_link_drops_data_silently_until_restored() -> None:
-    async with echo() as port, Link.to("127.0.0.1", port) as link:
+    async with serve_tcp(echo) as port, Link.to("127.0.0.1", port) as link:
         reader, writer = await asyncio.open_connection("127.0.0.1", link.port)
         writer.write(b"before")
         assert await reader.read(100) == b"before"

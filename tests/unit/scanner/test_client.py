@@ -15,6 +15,7 @@ from runlane import protocol
 from runlane.core.errors import Defect, Refused, Unavailable
 from runlane.scanner.client import WorkerApi, retry_while_unavailable
 from tests.support.servers.tls import Authority, Identity
+from tests.support.tcp import serve_tcp
 
 TOKEN = "rlw_the-token"
 SIGNED = "/bucket/a%2Fb.ndjson?X-Amz-Signature=c%2Fd%7E+e~f"
@@ -33,12 +34,8 @@ class Server:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.open.append(writer)
-        try:
-            while await self._exchange(reader, writer):
-                pass
-        except (asyncio.IncompleteReadError, ConnectionError):
-            pass  # The client disconnected.
-        writer.close()
+        while await self._exchange(reader, writer):
+            pass
 
     async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -61,15 +58,9 @@ async def served(
     if identity is not None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(identity.cert_file, identity.key_file)
-    listener = await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=context)
-    server.url = f"{'https' if identity else 'http'}://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    try:
+    async with serve_tcp(server.serve, tls=context) as port:
+        server.url = f"{'https' if identity else 'http'}://127.0.0.1:{port}"
         yield server
-    finally:
-        for writer in server.open:
-            writer.close()
-        listener.close()
-        await listener.wait_closed()
 
 
 def reply(body: object, status: int = 200, more: str = "") -> bytes:

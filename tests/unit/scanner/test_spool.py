@@ -14,6 +14,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.client import WorkerApi, retry_while_unavailable
 from runlane.scanner.delivery import ResultSender
 from runlane.scanner.spool import BatchIdentity, ResultPackage, Spool, pack_results
+from tests.support.tcp import serve_tcp
 from tests.support.waiting import WAIT_S
 
 IDENTITY = BatchIdentity("d", "i", "ports_scanner", "1.0.0")
@@ -31,12 +32,7 @@ class FakeApi:
         self.bodies: list[dict[str, object]] = []
         self.port = 0
 
-    async def serve(self) -> asyncio.Server:
-        server = await asyncio.start_server(self._respond, "127.0.0.1", self.port)
-        self.port = server.sockets[0].getsockname()[1]
-        return server
-
-    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         length = next(
             int(line.split(b":")[1])
@@ -48,18 +44,13 @@ class FakeApi:
         text = orjson.dumps({"accepted": ["a"], "stale": [], "code": "result.test", "detail": "Test error."})
         head_out = f"HTTP/1.1 {status} X\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n"
         writer.write(head_out.encode() + text)
-        await writer.drain()
-        writer.close()
-        await writer.wait_closed()
 
 
 @pytest.fixture
 async def server() -> AsyncIterator[FakeApi]:
     api = FakeApi()
-    listener = await api.serve()
-    yield api
-    listener.close()
-    await listener.wait_closed()
+    async with serve_tcp(api.respond) as api.port:
+        yield api
 
 
 @pytest.fixture

@@ -42,6 +42,17 @@ async def test_starting_process_is_alive_but_not_ready(http: httpx2.AsyncClient)
     assert (await http.post("/metrics")).status_code == 404
 
 
+async def test_response_larger_than_the_socket_buffer_logs_no_error(
+    http: httpx2.AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    body = b"#" * (16 << 20)
+    monkeypatch.setattr(server, "render_metrics", lambda _: body)
+
+    assert len((await http.get("/metrics")).content) == len(body)
+    assert (await http.get("/healthz")).status_code == 200
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
 async def test_loop_is_stalled_until_it_reports_progress(
     http: httpx2.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
