@@ -17,20 +17,31 @@ README: Final = ROOT / "benchmarks" / "README.md"
 RECORDED: Final = ROOT / "benchmarks" / "results"
 LATEST: Final = Path("bench-results.json")
 """The results of the latest benchmark, whether or not it was complete. Git ignores this file."""
+_OUTPUTS: Final = ("benchmarks/results", "benchmarks/*.ndjson", "benchmarks/README.md", "docs")
+"""The tracked paths that benchmarks and chaos runs write to."""
 
 Document = Mapping[str, Any]
 
 
+def describe_commit(repository: Path) -> str:
+    """Return the current commit, with `-dirty` if code differs from it, or `unknown` without Git."""
+
+    def git(*arguments: str) -> str:
+        command = ["git", *arguments]
+        return subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stdout
+
+    try:
+        changed = git("diff", "--name-only", "HEAD", "--", *(f":!{path}" for path in _OUTPUTS))
+        return git("rev-parse", "--short", "HEAD").strip() + ("-dirty" if changed else "")
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return "unknown"
+
+
 def save(name: str, results: Document, *, is_complete: bool) -> None:
     """Write results with their origin. Those of a complete benchmark replace the recorded ones."""
-    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    try:
-        commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    except FileNotFoundError:
-        commit = ""
     origin = {
         "date": datetime.now(UTC).date().isoformat(),
-        "commit": commit.strip() or "unknown",
+        "commit": describe_commit(ROOT),
         "cores": os.cpu_count(),
         "machine": host.machine(),
         "python": host.python_version(),

@@ -1,7 +1,10 @@
 """The benchmarks' verdicts, and the documentation that is generated from their results."""
 
 import json
+import shutil
+import subprocess
 from dataclasses import asdict
+from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
@@ -10,6 +13,7 @@ from benchmarks import docs
 from benchmarks.cost import Cost
 from benchmarks.peers import rendering
 from benchmarks.peers.model import Comparison, System, Workload
+from benchmarks.publishing import describe_commit
 from benchmarks.scaling import Point, Scaling
 
 ORIGIN = {"date": "2026-12-01", "commit": "abc1234", "cores": 2, "machine": "x86_64", "python": "3.11.7"}
@@ -69,3 +73,21 @@ def test_point_is_the_total_of_its_rounds() -> None:
     point = Point.total([Point("run_size", 1_000, 10, cost(cpu_ms=ms)) for ms in (1, 2, 6)])
 
     assert (point.x, point.batches, point.cost.jobs, point.cost.cpu_ms_per_job) == (1_000, 30, 3_000, 3)
+
+
+@pytest.mark.skipif(shutil.which("git") is None, reason="no git on this machine")
+def test_only_changed_code_marks_results_as_dirty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
+    code, results = tmp_path / "benchmarks" / "work.py", tmp_path / "benchmarks" / "results" / "bench.json"
+    results.parent.mkdir(parents=True)
+    code.touch()
+    results.touch()
+    git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com"]
+    for arguments in (["init"], ["add", "."], ["commit", "-m", "Test"]):
+        subprocess.run([*git, *arguments], cwd=tmp_path, check=True, capture_output=True)
+    commit = describe_commit(tmp_path)
+
+    results.write_text("{}")
+    assert describe_commit(tmp_path) == commit
+    code.write_text("pass")
+    assert describe_commit(tmp_path) == f"{commit}-dirty"
