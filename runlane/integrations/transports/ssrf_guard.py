@@ -272,7 +272,11 @@ class _HeaderLimitedStream(httpcore2.AsyncNetworkStream):
         server_hostname: str | None = None,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> httpcore2.AsyncNetworkStream:
-        return _HeaderLimitedStream(await self._inner.start_tls(ssl_context, server_hostname, timeout))
+        try:
+            return _HeaderLimitedStream(await self._inner.start_tls(ssl_context, server_hostname, timeout))
+        except asyncio.CancelledError:
+            await self._inner.aclose()  # httpcore closes the connection only after other errors.
+            raise
 
     def get_extra_info(self, info: str) -> object:
         return self._inner.get_extra_info(info)

@@ -272,6 +272,23 @@ async def test_endless_informational_responses_are_cut_off(tmp_path: Path, is_tl
     assert (few.status, few.body) == (200, b"well")
 
 
+async def test_connection_is_closed_if_cancelled_during_the_tls_handshake() -> None:
+    is_closed = asyncio.Event()
+
+    async def cancel_request(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        request.cancel()
+        await reader.read()
+        is_closed.set()
+
+    async with serve_tcp(cancel_request) as port, sender() as (client, _):
+        request = asyncio.create_task(client.get(f"https://receiver.test:{port}/"))
+        await asyncio.wait([request])
+
+        assert request.cancelled()
+        await until(is_closed.is_set)
+
+
 async def test_certificate_is_verified_against_the_host_name_and_custom_ca(tmp_path: Path) -> None:
     tls = server_context(tmp_path, name="receiver.test")
     names: list[str | None] = []
