@@ -10,6 +10,7 @@ import hashlib
 import io
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Final, Self, TypeVar
@@ -95,10 +96,10 @@ class WorkerApi:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._claims.close()
-        await self._results.close()
-        await self._http.close()
-        await self._bucket.close()
+        # The stack closes all of them, in reverse order, even if the task is cancelled meanwhile.
+        async with AsyncExitStack() as stack:
+            for resource in (self._bucket, self._http, self._results, self._claims):
+                stack.push_async_callback(resource.close)
 
     async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.JoinResponse:
         """Register this worker with the API, using an enrollment key or a worker token as `credential`.

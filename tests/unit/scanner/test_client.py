@@ -113,6 +113,20 @@ class TestConnection:
 
         assert len(server.open) == 2
 
+    async def test_client_is_closed_if_cancelled_while_closing(self) -> None:
+        async def use(api: WorkerApi) -> None:
+            async with api:
+                await api.leave()
+                task.cancel()
+
+        async with served(empty_response) as server:
+            api = WorkerApi(server.url)
+            task = asyncio.create_task(use(api))
+            await asyncio.wait([task])
+
+        assert task.cancelled()
+        assert (api._http.closed, api._bucket.closed) == (True, True)
+
     async def test_disconnect_is_retryable(self) -> None:
         async with served(hang_up) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable):
