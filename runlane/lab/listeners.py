@@ -6,6 +6,7 @@ import ssl
 from asyncio import StreamReader, StreamWriter
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -66,7 +67,7 @@ class TcpServer:
         task = asyncio.create_task(self._run(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: writer.transport.abort())  # The task may never start.
+        task.add_done_callback(lambda _: _abort(writer))  # The task may never start.
 
     async def _run(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -76,6 +77,11 @@ class TcpServer:
             await writer.wait_closed()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             log.debug("lab_connection_broken", reason=repr(error))
+
+
+def _abort(writer: asyncio.StreamWriter) -> None:
+    with suppress(AttributeError):  # asyncio raises this for some connections that it has already closed.
+        writer.transport.abort()
 
 
 class _BadRequestError(Exception):

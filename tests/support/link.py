@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final, Self
 
-from tests.support.tcp import serve_tcp
+from tests.support.tcp import abort, serve_tcp
 
 _CHUNK: Final = 65_536
 
@@ -46,7 +46,7 @@ class Link:
     def restore(self) -> None:
         """Accept new connections again and abort the existing ones."""
         for writer in self._writers:
-            writer.transport.abort()
+            abort(writer)
         self._passing.set()
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

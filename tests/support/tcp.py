@@ -29,8 +29,10 @@ async def serve_tcp(
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(EOFError, OSError):
-            with closing(writer):
+            try:
                 await handler(reader, writer)
+            finally:
+                _close(writer)
             await writer.wait_closed()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -44,7 +46,7 @@ async def serve_tcp(
     def forget(task: asyncio.Task[None]) -> None:
         writer = connections.pop(task)
         if task.cancelled():
-            writer.transport.abort()
+            abort(writer)
 
     server = await asyncio.start_server(accept, host, port, ssl=tls, limit=_LINE_LIMIT_BYTES)
     try:
@@ -78,4 +80,15 @@ async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         while data := await reader.read(_CHUNK):
             writer.write(data)
             await writer.drain()
-    writer.close()
+    _close(writer)
+
+
+def _close(writer: asyncio.StreamWriter) -> None:
+    if not writer.is_closing():  # asyncio cannot abort a TLS connection that was closed twice.
+        writer.close()
+
+
+def abort(writer: asyncio.StreamWriter) -> None:
+    """Close a connection at once, unless it is already closed."""
+    with suppress(AttributeError):  # asyncio raises this for some connections that it has already closed.
+        writer.transport.abort()

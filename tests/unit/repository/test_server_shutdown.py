@@ -1,21 +1,25 @@
-"""Servers close a connection that arrives while they are shutting down."""
+"""Servers close their connections, including those that arrive during shutdown, without errors."""
 
 import asyncio
 import gc
 import socket
+import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
 
 import pytest
 
-from runlane.lab.listeners import TcpServer
+from runlane.lab.listeners import Serve, TcpServer
 from runlane.probes.egress import Egress
 from runlane.probes.job import ProbeOptions
 from runlane.probes.proxy import EgressProxy
 from runlane.telemetry.server import serve_metrics
 from tests.support.link import Link
 from tests.support.ports import free_port
+from tests.support.scanner.probe_servers import server_context
 from tests.support.tcp import serve_proxy, serve_tcp
+from tests.support.waiting import WAIT_S
 
 MAX_LOOP_ITERATIONS = 12
 """More than it takes to accept a connection, start its handler and connect to an upstream server."""
@@ -26,8 +30,8 @@ async def stay_silent(_reader: asyncio.StreamReader, _writer: asyncio.StreamWrit
 
 
 @asynccontextmanager
-async def lab_server() -> AsyncIterator[int]:
-    server = TcpServer(stay_silent)
+async def lab_server(serve: Serve = stay_silent, tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
+    server = TcpServer(serve, tls=tls)
     yield await server.open("127.0.0.1", 0)
     await server.close()
 
@@ -70,7 +74,57 @@ async def test_connection_that_arrives_during_shutdown_is_closed(
             for _ in range(MAX_LOOP_ITERATIONS):
                 await asyncio.sleep(0)
 
-            client.settimeout(1)  # The read blocks the event loop, so no later timeout closes the connection.
+            # The read blocks the event loop, so no later timeout closes the connection.
+            client.settimeout(WAIT_S)
             with suppress(ConnectionResetError):
                 assert client.recv(1) == b""
     gc.collect()  # A leaked transport raises a ResourceWarning here.
+
+
+@pytest.mark.parametrize("serve", [lab_server, serve_tcp])
+@pytest.mark.parametrize("is_tls", [False, True])
+async def test_connection_that_is_already_closed_logs_no_error(
+    serve: Callable[..., AbstractAsyncContextManager[int]],
+    is_tls: bool,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    body = bytes(1 if is_tls else 16 << 20)  # Without TLS, the error needs a full socket buffer.
+    is_closed = asyncio.Event()
+
+    async def respond(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(body)
+        writer.close()
+        await writer.wait_closed()
+        writer.close()
+        is_closed.set()
+        await asyncio.Event().wait()
+
+    tls = server_context(tmp_path) if is_tls else None
+    trusted = ssl.create_default_context(cafile=tmp_path / "app.test.pem") if is_tls else None
+    async with serve(respond, tls=tls) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=trusted)
+        assert len(await reader.read()) == len(body)
+        writer.close()
+        await asyncio.wait_for(is_closed.wait(), WAIT_S)
+
+    assert "Exception in callback" not in caplog.text
+
+
+async def test_tls_proxy_closes_a_connection_whose_client_ignores_the_tls_shutdown(tmp_path: Path) -> None:
+    tls = server_context(tmp_path)
+    trusted = ssl.create_default_context(cafile=tmp_path / "app.test.pem")
+    with trusted.wrap_socket(socket.socket(), server_hostname="app.test") as client:
+        client.settimeout(WAIT_S)
+        async with (
+            serve_tcp(lambda _reader, _writer: asyncio.sleep(0)) as target,
+            serve_proxy("127.0.0.1", target, tls=tls) as port,
+        ):
+            await asyncio.to_thread(client.connect, ("127.0.0.1", port))
+            assert await asyncio.to_thread(client.recv, 1) == b""
+            for _ in range(MAX_LOOP_ITERATIONS):
+                await asyncio.sleep(0)
+        for _ in range(MAX_LOOP_ITERATIONS):
+            await asyncio.sleep(0)
+
+        assert socket.socket.recv(client, 1) == b""  # Bypasses TLS.
