@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -85,14 +85,15 @@ async def test_api_returns_503_until_the_database_is_reachable(
         database_api_url=via_port(port, settings.database_api_url),
         database_system_url=via_port(port, settings.database_system_url),
     )
-    async with serve_api(offline):
+    # The proxy outlives the API, which would otherwise lose its connections just as it shuts down.
+    async with AsyncExitStack() as proxy, serve_api(offline):
         assert await status(offline, "/healthz") == (200, None)
         assert await status(offline, "/readyz") == (503, None)
         assert await status(offline, "/v1/targets") == (503, "unavailable")
 
-        async with forwarded(port, settings.database_system_url):
-            assert await status(offline, "/readyz") == (200, None)
-            assert await status(offline, "/v1/targets") == (401, "key.invalid")
+        await proxy.enter_async_context(forwarded(port, settings.database_system_url))
+        assert await status(offline, "/readyz") == (200, None)
+        assert await status(offline, "/v1/targets") == (401, "key.invalid")
 
 
 async def test_api_on_an_older_schema_refuses_until_it_is_migrated(

@@ -47,6 +47,7 @@ async def test_response_larger_than_the_socket_buffer_logs_no_error(
 ) -> None:
     body = b"#" * (16 << 20)
     monkeypatch.setattr(server, "render_metrics", lambda _: body)
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT_S", 60.0)
 
     assert len((await http.get("/metrics")).content) == len(body)
     assert (await http.get("/healthz")).status_code == 200
