@@ -20,8 +20,8 @@ from runlane.db.crud import require_found
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.statistics.model import AffectedResources
 
-RUNS_PER_CHUNK: Final = 50
-TARGETS_PER_RUN: Final = 200
+RUNS_PER_CHUNK: Final = 10
+TARGETS_PER_RUN: Final = 1_000
 """Targets of one run per chunk. A larger run then moves to the end of the queue."""
 
 
@@ -123,9 +123,13 @@ FROM taken q CROSS JOIN LATERAL (
 ) AS r
 """
 
-# The latest values win, so run order does not matter. A closed run marks its targets as stale, because
-# some of its changes, such as a finding's new severity, have no event.
-_RECORD_RUNS: Final = """
+# A finding's new severity is the only change to the counts that has no event. A closed run therefore marks
+# a target as stale if it has open findings, or if a pending recount may show that it has some.
+_NEEDS_RECOUNT: Final = """excluded.invalidations > 0 AND (s.stale_since IS NOT NULL
+  OR s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0)"""
+
+# The latest values win, so run order does not matter.
+_RECORD_RUNS: Final = f"""
 INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
   invalidations)
 SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.id, h.created_at,
@@ -139,9 +143,8 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
                      THEN s.last_run_id ELSE excluded.last_run_id END,
   last_run_at = greatest(s.last_run_at, excluded.last_run_at),
   scanned_at = greatest(s.scanned_at, excluded.scanned_at),
-  stale_since = CASE WHEN excluded.invalidations = 0 THEN s.stale_since
-                     ELSE coalesce(s.stale_since, excluded.stale_since) END,
-  invalidations = s.invalidations + excluded.invalidations
+  stale_since = coalesce(s.stale_since, CASE WHEN {_NEEDS_RECOUNT} THEN excluded.stale_since END),
+  invalidations = s.invalidations + ({_NEEDS_RECOUNT})::int
 """
 
 _ADVANCE_RUNS: Final = """

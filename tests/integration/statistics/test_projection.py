@@ -1,6 +1,6 @@
 """The projection lane: statistics match the events, and summaries match the inventory."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from datetime import date, timedelta
 from random import Random
 from uuid import UUID, uuid4
@@ -214,17 +214,70 @@ async def test_rebuilt_summaries_equal_incremental_ones(pool: Pool) -> None:
     assert await pool.fetchval(summary) == before
 
 
-async def merge_scans(harness: MergeHarness) -> list[Envelope]:
-    """Merge scans in which records appear, disappear and partly return, and return their events."""
-    emitted = [run_event(harness, "started"), run_event(harness, "completed")]
+async def test_events_alone_keep_the_counts_exact_after_every_scan(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
+
+    async def check_counts(events: Sequence[Envelope]) -> None:
+        await project_events(pool, events)
+        await refresh_summaries(pool)
+        expected = await pool.fetchrow(INVENTORY_COUNTS, harness.target_id)
+        assert await pool.fetchrow(SUMMARY_COUNTS, harness.target_id) == expected
+
+    await merge_scans(harness, check_counts)
+
+
+async def test_closed_run_does_not_recount_a_target_without_findings(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
+    await insert_run_target(pool, harness.workspace_id, harness.run_id, harness.target_id)
+    await project_events(pool, [run_event(harness, "started")])
+    await refresh_summaries(pool)
+
+    await project_events(pool, [await complete_run(harness)])
+
+    assert await summaries.apply_run_changes(pool) == 1
+    assert await summaries.refresh_stale(pool) == 0
+    assert await pool.fetchval("SELECT scanned_at IS NOT NULL FROM target_summaries")
+
+
+@pytest.mark.parametrize("severity", ["info", "low", "medium", "high", "critical"])
+async def test_closed_run_recounts_a_finding_whose_severity_changed(pool: Pool, severity: str) -> None:
+    harness = await MergeHarness.create(pool)
+    await insert_run_target(pool, harness.workspace_id, harness.run_id, harness.target_id)
+    new_severity = "low" if severity == "high" else "high"
+    for minute, value in enumerate((severity, new_severity)):
+        finding = {"check": "a", "name": "a", "severity": value, "url": ORIGIN}
+        merged = await harness.merge(FINDINGS, harness.job(FINDINGS, finding, minute=minute))
+        await project_events(pool, merged.envelopes)
+        await refresh_summaries(pool)
+
+    await project_events(pool, [await complete_run(harness)])
+    await refresh_summaries(pool)
+
+    summary = await pool.fetchrow("SELECT * FROM target_summaries")
+    assert summary is not None
+    assert (summary[f"findings_{severity}"], summary[f"findings_{new_severity}"]) == (0, 1)
+
+
+async def complete_run(harness: MergeHarness) -> Envelope:
     await harness.pool.execute(
         "UPDATE job_histories SET status = 'completed', started_at = now(), closed_at = now() WHERE id = $1",
         harness.run_id,
     )
+    return run_event(harness, "completed")
+
+
+async def merge_scans(
+    harness: MergeHarness, after_scan: Callable[[Sequence[Envelope]], Awaitable[None]] | None = None
+) -> list[Envelope]:
+    """Merge scans in which records appear, disappear and partly return, and return their events."""
+    emitted = [run_event(harness, "started"), await complete_run(harness)]
 
     async def scan(category: Category, *raws: object, minute: int, coverage: dict[str, object]) -> None:
         job = harness.job(category, *raws, minute=minute, coverage=coverage)
-        emitted.extend((await harness.merge(category, job)).envelopes)
+        events = (await harness.merge(category, job)).envelopes
+        emitted.extend(events)
+        if after_scan:
+            await after_scan(events)
 
     ports: list[object] = [
         {"host": "app.lab.test", "address": "127.7.0.3", "port": port, "protocol": "tcp"} for port in (22, 80)
