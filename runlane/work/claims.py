@@ -245,24 +245,30 @@ _IS_WAITING: Final = f"""
     SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """
 
-# Leases of all lanes count, because every claim recovers them all.
+# Leases of all lanes count, because every claim recovers them all. The limits on `run_after` let a skip scan
+# of work_items_runnable pass over each queue's delayed items.
 _NEXT_DUE: Final = f"""
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp())
   THEN interval '0'
   ELSE least(
-    (SELECT min(w.run_after) FROM work_items w WHERE {_IS_WAITING}),
+    (SELECT min(w.run_after) FROM work_items w
+     WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $5::interval),
     (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $3::interval
   ) - statement_timestamp()
 END
 """
 
 
-async def time_until_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
+async def time_until_due(
+    conn: Connection, worker: str, lane: str, kinds: Sequence[str], *, horizon: timedelta
+) -> timedelta | None:
     """Return the time until this worker can next claim a work item, or None if no item is expected.
 
     `lane` is the group of worker slots to fill: `extraction` or `general`. The result is zero or negative if
-    an item is due now, although another worker may claim it first.
+    an item is due now, although another worker may claim it first. Items that are delayed by more than
+    `horizon` are ignored, so that the cost does not grow with their number.
     """
-    due: timedelta | None = await conn.fetchval(_NEXT_DUE, eligible_lanes(lane), list(kinds), GRACE, worker)
+    values = (eligible_lanes(lane), list(kinds), GRACE, worker, horizon)
+    due: timedelta | None = await conn.fetchval(_NEXT_DUE, *values)
     return due

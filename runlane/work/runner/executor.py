@@ -585,7 +585,9 @@ class LaneWatcher:
             return CHECK_INTERVAL
         try:
             async with self.pool.acquire() as conn:
-                due = await time_until_due(conn, self.executor.worker, lane, self.executor.kinds)
+                due = await time_until_due(
+                    conn, self.executor.worker, lane, self.executor.kinds, horizon=CHECK_INTERVAL
+                )
             if due is None or due > timedelta(0):
                 return min(due or CHECK_INTERVAL, CHECK_INTERVAL)
             await self.request_poll(lane)

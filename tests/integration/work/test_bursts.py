@@ -38,7 +38,7 @@ async def entries_read(conn: Connection) -> int:
     async with conn.transaction():
         before = await conn.fetchval(_READ)
         for lane in ("general", "extraction"):
-            await time_until_due(conn, "w", lane, list(LEASES))
+            await time_until_due(conn, "w", lane, list(LEASES), horizon=DEFAULT_LEASE)
         refs = [
             ref.ref
             for ref in await claim_items(conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES))

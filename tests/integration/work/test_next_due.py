@@ -18,7 +18,7 @@ HOUR = timedelta(hours=1)
 
 async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta | None:
     async with pool.acquire() as conn:
-        return await time_until_due(conn, "w1", lane, [kind])
+        return await time_until_due(conn, "w1", lane, [kind], horizon=24 * HOUR)
 
 
 async def test_items_the_worker_cannot_claim_are_never_due(pool: Pool, workspace_id: UUID) -> None:

@@ -94,6 +94,7 @@ async def crowded(pool: Pool) -> UUID:
 
 
 CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"], False)
+NEXT_DUE = (["general"], [KIND], timedelta(0), "w", timedelta(seconds=5))
 
 
 async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID) -> None:
@@ -141,9 +142,26 @@ async def test_aging_does_not_read_ended_items(pool: Pool, crowded: UUID) -> Non
     assert "Seq Scan on work_items" not in found
 
 
+async def test_next_due_cost_does_not_grow_with_delayed_items(
+    database: Database, pool: Pool, crowded: UUID
+) -> None:
+    await pool.execute("UPDATE work_items SET run_after = now() + interval '1 day' WHERE status = 'runnable'")
+    await pool.execute("VACUUM ANALYZE work_items")
+    async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
+        before = await blocks_read(own, claims._NEXT_DUE, *NEXT_DUE)
+        await pool.execute(
+            """INSERT INTO work_items (workspace_id, kind, lane, status, priority, run_after)
+               SELECT $1, $2, 'general', 'runnable', 5, now() + n * interval '1 minute'
+               FROM generate_series(60, $3::int) n""",
+            crowded, KIND, 8 * BACKLOG,
+        )  # fmt: skip
+
+        assert await blocks_read(own, claims._NEXT_DUE, *NEXT_DUE) < 2 * before
+
+
 async def test_next_due_query_uses_only_partial_indexes(database: Database, crowded: UUID) -> None:
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
-        found = await plan(own, claims._NEXT_DUE, ["general"], [KIND], timedelta(0), "w")
+        found = await plan(own, claims._NEXT_DUE, *NEXT_DUE)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
