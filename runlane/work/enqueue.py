@@ -11,6 +11,7 @@ Ids are generated in topological order, so locking by id always locks a dependen
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
+from itertools import groupby, repeat
 from typing import Final
 from uuid import UUID
 
@@ -131,10 +132,12 @@ def _deduplicate_keys(items: Sequence[NewItem], hashes: dict[int, bytes]) -> lis
 
 
 def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) -> tuple[int, ...]:
+    unique = [index for index, first in enumerate(first_index) if first == index]
+    if not any(item.after for item in items):
+        return tuple(unique)
     graph: TopologicalSorter[int] = TopologicalSorter()
-    for index, item in enumerate(items):
-        if first_index[index] == index:
-            graph.add(index, *(first_index[dep] for dep in item.after if isinstance(dep, int)))
+    for index in unique:
+        graph.add(index, *(first_index[dep] for dep in items[index].after if isinstance(dep, int)))
     try:
         return tuple(graph.static_order())
     except CycleError as error:
@@ -303,7 +306,11 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
         return
     ids = [row.id for row in rows]
     items = [row.item for row in rows]
-    provenances = [encode_provenance(item.provenance) for item in items]
+    provenances = [
+        text
+        for provenance, same in groupby(item.provenance for item in items)
+        for text in repeat(encode_provenance(provenance), len(list(same)))
+    ]
     inserted = await query.execute(
         conn, _INSERT_ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
         [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],

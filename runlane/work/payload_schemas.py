@@ -1,5 +1,6 @@
 """Validation of work item payloads against the JSON Schema that an application registered for their kind."""
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -7,6 +8,7 @@ from typing import Any, Final
 
 import pydantic_core
 from jsonschema import Draft202012Validator, ValidationError, validators
+from jsonschema.protocols import Validator
 from pydantic_core import SchemaValidator, core_schema
 from referencing import Registry
 
@@ -48,12 +50,18 @@ _Validator: Final = validators.extend(
 )
 
 
-def schema_errors(schema: Mapping[str, Any], payload: object) -> Iterator[tuple[str, str]]:
+@lru_cache(maxsize=1024)
+def _build_validator(schema_json: bytes) -> Validator:
+    validator: Validator = _Validator(json.loads(schema_json), registry=Registry())  # Fetches no remote $ref.
+    return validator
+
+
+def schema_errors(schema: Mapping[str, Any], payload: Any) -> Iterator[tuple[str, str]]:
     """Validate a payload against a JSON Schema, and yield `(dotted field path, message)` for each error.
 
     Messages omit the values, which may be secret.
     """
-    for error in _Validator(schema, registry=Registry()).iter_errors(payload):  # Fetches no remote $ref.
+    for error in _build_validator(pydantic_core.to_json(schema)).iter_errors(payload):
         path = [str(part) for part in error.absolute_path]
         if error.validator == "required":
             for name in error.validator_value:
