@@ -21,6 +21,9 @@ SLEEP_RATIO: Final = 4
 PAGE_SIZE: Final = 200
 """Targets per recount. With fewer, the transactions cost more than counting small targets does."""
 
+PAGES_PER_ROUND: Final = summaries.TARGETS_PER_RUN // PAGE_SIZE
+"""Enough to keep pace with a large run, whose recounts would otherwise pile up ahead of other workspaces'."""
+
 SNAPSHOT_PAGE_SIZE: Final = 50
 
 
@@ -28,10 +31,18 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
     clock = asyncio.get_running_loop().time
     while not stop.is_set():
         started = clock()
-        updated = await apply_run_changes(pool)
-        refreshed = await refresh_stale(pool)
+        has_more = await update_summaries(pool)
         delay = SLEEP_RATIO * timedelta(seconds=clock() - started)
-        await pause(delay if updated or refreshed >= PAGE_SIZE else max(POLL_INTERVAL, delay), stop)
+        await pause(delay if has_more else max(POLL_INTERVAL, delay), stop)
+
+
+async def update_summaries(pool: Pool) -> bool:
+    """Apply one batch of changed runs and recount stale targets. Return whether more work may be waiting."""
+    updated = await apply_run_changes(pool)
+    for _ in range(PAGES_PER_ROUND):
+        if await refresh_stale(pool) < PAGE_SIZE:
+            return updated > 0
+    return True
 
 
 async def apply_run_changes(pool: Pool) -> int:

@@ -124,9 +124,9 @@ FROM taken q CROSS JOIN LATERAL (
 """
 
 # A finding's new severity is the only change to the counts that has no event. A closed run therefore marks
-# a target as stale if it has open findings, or if a pending recount may show that it has some.
-_NEEDS_RECOUNT: Final = """excluded.invalidations > 0 AND (s.stale_since IS NOT NULL
-  OR s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0)"""
+# a target as stale only if it has open findings.
+_NEEDS_RECOUNT: Final = """excluded.invalidations > 0
+  AND s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0"""
 
 # The latest values win, so run order does not matter.
 _RECORD_RUNS: Final = f"""
@@ -163,7 +163,8 @@ async def apply_queued_runs(conn: Connection) -> int:
     """Update the "latest run" fields of target summaries, and return the number of targets processed.
 
     `queue_runs` schedules these updates. Each call processes only one chunk of them, oldest first. Safe to
-    retry after a rollback.
+    retry after a rollback. Do not call this concurrently with `refresh_stale`, or a finding's new severity
+    could be missed.
     """
     # Uses the index pending_summary_runs_due.
     targets, finished, unfinished = [], [], []

@@ -118,7 +118,9 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
         asset_id=row.id, target_id=row.target_id, value=row.value, changes=("reappeared",), run_id=run_id
     )
     subject = names.asset_subject(row.id)
-    return _event(EVENT_CATALOG.asset.updated, payload, row.workspace_id, subject, "reappeared", row.at)
+    # Importing one file twice repeats its observation times, so the time alone would repeat the event's ID.
+    leaf = EVENT_CATALOG.asset.updated
+    return _event(leaf, payload, row.workspace_id, subject, "reappeared", row.at, run_id)
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:

@@ -35,6 +35,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 PORTS, FINDINGS, NAMES = Category.PORTS_SCANNER, Category.VULNERABILITIES, Category.SUBDOMAINS
+WEB = Category.HTTP_PROBE
 ORIGIN = "http://app.lab.test:8080/"
 INVENTORY_COUNTS = """
 SELECT (SELECT count(*) FROM assets a WHERE a.target_id = $1 AND a.gone_at IS NULL) AS assets,
@@ -224,6 +225,49 @@ async def test_events_alone_keep_the_counts_exact_after_every_scan(pool: Pool) -
         assert await pool.fetchrow(SUMMARY_COUNTS, harness.target_id) == expected
 
     await merge_scans(harness, check_counts)
+
+
+async def test_events_alone_keep_the_counts_exact_for_a_web_service_and_a_returning_host(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool, domain="app.lab.test")
+    await pool.execute("UPDATE assets SET is_primary = true")
+    response = {"url": ORIGIN, "status": 200}
+    scanned = {"address": "127.7.0.3", "ports": "1-9000"}
+    absent = {"name": "app.lab.test", "absent": True}
+    jobs = [
+        (WEB, harness.job(WEB, response, minute=1)),
+        *((PORTS, harness.job(PORTS, minute=minute, coverage=scanned)) for minute in (2, 3)),
+    ]
+    for misses in ((4, 5), (6, 7)):  # The same response is imported twice, with delayed misses in between.
+        jobs += [(NAMES, harness.job(NAMES, absent, minute=minute)) for minute in misses]
+        jobs.append((WEB, harness.job(WEB, response, minute=9, run_id=await harness.add_run())))
+
+    seen = []
+    for category, job in jobs:
+        await project_events(pool, (await harness.merge(category, job)).envelopes)
+        await refresh_summaries(pool)
+        summary = await pool.fetchrow(SUMMARY_COUNTS, harness.target_id)
+        assert summary is not None
+        seen.append((summary["assets"], summary["services"]))
+
+    assert seen == [(1, 1), (1, 1), (1, 0), (1, 0), (0, 0), (1, 1), (1, 1), (0, 0), (1, 1)]
+
+
+async def test_large_run_builds_no_backlog_of_recounts(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
+    await pool.execute(
+        """WITH made AS (
+             INSERT INTO targets (workspace_id, kind, value)
+             SELECT $1, 'domain', 'd' || n || '.test' FROM generate_series(1, $3::int) n RETURNING id
+           ) INSERT INTO run_targets (workspace_id, run_id, target_id) SELECT $1, $2, id FROM made""",
+        harness.workspace_id,
+        harness.run_id,
+        statistics_summaries.TARGETS_PER_RUN + 1,
+    )
+    await project_events(pool, [await complete_run(harness)])
+
+    assert await summaries.update_summaries(pool)
+
+    assert await pool.fetchval("SELECT bool_and(stale_since IS NULL) FROM target_summaries")
 
 
 async def test_closed_run_does_not_recount_a_target_without_findings(pool: Pool) -> None:
