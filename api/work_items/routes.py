@@ -165,9 +165,10 @@ def _validate_items(
     validated: list[NewItem] = []
     first: Invalid | None = None
     errors: dict[str, str] = {}
+    provenance: dict[str, object] = {access.principal.actor_type: str(access.principal.id)}
     for index, item in enumerate(items):
         try:
-            validated.append(_new_item(kinds, item, access))
+            validated.append(_new_item(kinds, item, provenance))
         except Invalid as error:
             first = first or error
             errors |= _item_errors(index, error)
@@ -191,7 +192,7 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
     ]
 
 
-def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, access: Access) -> NewItem:
+def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, provenance: Mapping[str, object]) -> NewItem:
     kind = require_kind(kinds, item.kind)
     return NewItem(
         kind=kind.name,
@@ -203,7 +204,7 @@ def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, access: Access) -
         run_after=item.run_after,
         delay=timedelta(seconds=item.delay_s),
         after=tuple(item.after),
-        provenance={access.principal.actor_type: str(access.principal.id)},
+        provenance=provenance,
     )
 
 

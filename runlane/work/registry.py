@@ -29,6 +29,7 @@ BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
 _BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
+_ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 _parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
 
 
@@ -90,7 +91,7 @@ def validate_payload(kind: AnyKind, payload: object) -> str:
 def _encode(name: str, payload: object) -> str:
     _reject(name, find_unstorable(payload))
     try:
-        text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+        text = _ENCODER.encode(payload)
     except (TypeError, ValueError) as error:
         raise _invalid_payload(name, {"": f"The payload is not JSON-serializable: {error!s:.200}"}) from error
     if (size := len(text.encode())) > MAX_VALUE_BYTES:
