@@ -106,14 +106,14 @@ async def _work(session: Session) -> list[Bound]:
     return measured.bounds()
 
 
-async def _growth(session: Session) -> list[Bound]:
-    table_growth = await growth.measure(session.platform.stack)
+async def _growth(session: Session, meanwhile: Awaitable[None] | None = None) -> list[Bound]:
+    table_growth = await growth.measure(session.platform.stack, meanwhile=meanwhile)
     announce(growth.table(table_growth))
     return growth.bounds(table_growth)
 
 
-async def _lists(session: Session, meanwhile: Awaitable[None] | None = None) -> list[Bound]:
-    return [timing.bound() for timing in await lists.measure(session.platform, meanwhile)]
+async def _lists(session: Session, run_setup: lists.SetupRunner | None = None) -> list[Bound]:
+    return [timing.bound() for timing in await lists.measure(session.platform, run_setup)]
 
 
 async def _scaling(session: Session, *, only_run_size: bool = False) -> list[Bound]:
@@ -171,12 +171,12 @@ async def _measure(
     ):
         client = await Client.connect(platform.settings.temporal_address)
         session = Session(platform, pool, client, options, details)
-        # Growth is measured in buffers, not in time, so it can run while the lists' tables are filled.
+        # These two parts fill their tables at the same time.
         overlaps = {"growth", "lists"} <= set(options.only)
         for name in options.only:
             await wait_until_drained(pool)
             if overlaps and name == "lists":
-                await run(name, _lists(session, run("growth", _growth(session))))
+                await run(name, _lists(session, lambda setup: run("growth", _growth(session, setup))))
             elif not (overlaps and name == "growth"):
                 await run(name, PARTS[name](session))
         announce("Stopping")

@@ -38,8 +38,6 @@ CLAIM: Final = "claim"
 
 _START: Final = UUID(int=0)
 _PAGE: Final = 1_000
-_MIGRATING: Final = asyncio.Lock()
-"""Alembic has global state, so a process can migrate only one database at a time."""
 
 Call = Callable[[Connection], Awaitable[object]]
 
@@ -143,8 +141,12 @@ def table(growth: Growth) -> str:
     return "\n".join([*lines, ""])
 
 
-async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
-    """Measure on a separate database that no platform process uses."""
+async def measure(stack: Stack, finished: int = FINISHED, meanwhile: Awaitable[None] | None = None) -> Growth:
+    """Measure on a separate database that no platform process uses.
+
+    `meanwhile` runs while the finished jobs are added, but not while buffers are counted. A long transaction
+    in any database keeps PostgreSQL from pruning the rows of rolled-back rounds, which inflates the counts.
+    """
     async with temporary_database(stack, "growth") as (owner_url, pool):
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
         dataset = await create_dataset(pool, owner_url, workspace_id)
@@ -152,8 +154,13 @@ async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
         # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
         admin_url = database_url(str(stack.database_admin), "growth")
         no_checks = {"session_replication_role": "replica"}
-        async with await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader:
-            await add_finished(loader, dataset, finished)
+        async with (
+            await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader,
+            asyncio.TaskGroup() as group,
+        ):
+            group.create_task(add_finished(loader, dataset, finished))
+            if meanwhile is not None:
+                await meanwhile
         return Growth(finished, without, await buffers(pool, dataset))
 
 
@@ -166,8 +173,7 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
     await admin.execute(f"CREATE DATABASE {name} OWNER runlane")
     try:
         owner_url = database_url(stack.urls.database_owner, name)
-        async with _MIGRATING:
-            await upgrade(owner_url)
+        await upgrade(owner_url)
         pool = await open_pool(database_url(stack.urls.database_system, name), size=2, name="bench")
         await seed_tools(pool)
         yield owner_url, pool

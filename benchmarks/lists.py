@@ -4,15 +4,14 @@ Each size has its own database and in-process API. A request includes the sessio
 and rendering. The two sizes take turns, so that background load affects both.
 """
 
-import asyncio
 import base64
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from statistics import median
-from typing import Final
+from typing import Final, TypeAlias
 
 import asyncpg
 import httpx2
@@ -35,6 +34,9 @@ PAGE_SIZE: Final = 50
 WARM_UP_ROUNDS: Final = 5
 """Besides the request that checks the page. PostgreSQL may switch to a generic plan after five executions."""
 ROUNDS: Final = 7
+
+SetupRunner: TypeAlias = Callable[[Awaitable[None]], Awaitable[None]]
+"""Awaits the filling of the tables, and may do other work at the same time."""
 
 LISTS: Final = {
     "/runs": "-created_at",
@@ -172,11 +174,18 @@ class _Console:
             raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
 
 
-async def measure(platform: Platform, meanwhile: Awaitable[None] | None = None) -> list[Timing]:
-    """Time the first and last page of every list. `meanwhile` runs while the tables are filled."""
-    timings, other_work = [], asyncio.ensure_future(meanwhile or asyncio.sleep(0))
-    async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
-        await other_work
+async def measure(platform: Platform, run_setup: SetupRunner | None = None) -> list[Timing]:
+    """Time the first and last page of every list."""
+    timings = []
+    consoles: list[_Console] = []
+    async with AsyncExitStack() as stack:
+
+        async def set_up() -> None:
+            consoles.append(await stack.enter_async_context(_open_console(platform, SMALL)))
+            consoles.append(await stack.enter_async_context(_open_console(platform, LARGE)))
+
+        await (run_setup(set_up()) if run_setup else set_up())
+        small, large = consoles
         announce(f"Timing {len(LISTS)} lists")
         for path, order in LISTS.items():
             pages = await small.find_pages(path, order), await large.find_pages(path, order)
