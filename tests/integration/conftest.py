@@ -9,6 +9,7 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client
 
+from api.worker import control
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage
@@ -23,6 +24,12 @@ from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harnes
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 from tests.support.work import sample_handlers
 from tests.support.work.work_runner_harness import RunnerHarness, program_of
+
+
+@pytest.fixture(autouse=True)
+def keep_silent_workers_online(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests enroll workers without a control stream, which the API would mark offline in a slow test."""
+    monkeypatch.setattr(control, "SILENT_S", 3600.0)
 
 
 @pytest_asyncio.fixture

@@ -104,14 +104,11 @@ async def test_worker_operations(deployment: WorkerHarness, fuzzing: ModuleType)
 
 
 async def reopen_attempt(deployment: WorkerHarness) -> None:
-    """Undo an accepted result or a drain, after which later requests would have no effect.
-
-    The worker has no control stream, so this also keeps the API from marking it as offline.
-    """
+    """Undo an accepted result or a drain, after which later requests would have no effect."""
     await deployment.pool.execute(
         """UPDATE job_attempts SET staged_at = NULL, staged_outcome = NULL, result_id = NULL;
            DELETE FROM job_results;
-           UPDATE workers SET status = 'online', stream_seen_at = now() + interval '1 hour'"""
+           UPDATE workers SET status = 'online' WHERE status <> 'online'"""
     )
 
 

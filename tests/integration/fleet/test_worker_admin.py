@@ -149,8 +149,6 @@ async def test_workers_are_managed_from_the_command_line(
 ) -> None:
     own = str((await enroll(pool, caller.workspace_id)).worker_id)
     shared = str((await enroll(pool, caller.workspace_id, is_shared=True)).worker_id)
-    # These workers have no control stream, so the API would soon mark them offline.
-    await pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp() + interval '1 hour'")
     async with served(api.app) as url, api.caller_in(caller.workspace_id) as other:
         terminal = Terminal(url, other.key, tmp_path, api.settings)
         drained = await terminal.run("worker", "drain", own[-8:], "--reason", "patches")
