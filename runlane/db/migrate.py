@@ -6,6 +6,7 @@ schema, which may lack tables or columns that the code needs.
 
 import asyncio
 import re
+import threading
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import cache, partial
@@ -36,6 +37,8 @@ _MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
 _MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
 _DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
+_ALEMBIC_LOCK: Final = threading.Lock()
+"""Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
 
 
 def _config(url: str) -> "Config":
@@ -54,7 +57,11 @@ async def upgrade(url: str) -> None:
     """
     from alembic import command
 
-    await asyncio.to_thread(command.upgrade, _config(url), "head")
+    def run() -> None:
+        with _ALEMBIC_LOCK:
+            command.upgrade(_config(url), "head")
+
+    await asyncio.to_thread(run)
 
 
 async def is_at_head(url: str) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from uuid import uuid4
 
@@ -17,7 +18,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from runlane.core import names
 from runlane.db import tables
 from runlane.db.commands import CommandKind
-from runlane.db.migrate import _config, upgrade
+from runlane.db.migrate import _config, is_at_head, upgrade
 from runlane.embedded.supervisor import Stack
 from runlane.tools.records import digest, parse_finding_record
 from tests.support.databases import Database, database_url
@@ -59,14 +60,27 @@ async def execute(url: str, sql: str) -> None:
         await conn.close()
 
 
-@pytest_asyncio.fixture
-async def unmigrated(stack: Stack) -> AsyncIterator[Database]:
+@asynccontextmanager
+async def empty_database(stack: Stack) -> AsyncIterator[Database]:
     assert stack.database_admin is not None
     name = f"t_{uuid4().hex[:12]}"
     await execute(stack.database_admin, f"CREATE DATABASE {name} OWNER runlane")
     urls = (stack.urls.database_owner, stack.urls.database_api, stack.urls.database_system)
     yield Database(*(database_url(url, name) for url in urls))
     await execute(stack.database_admin, f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest_asyncio.fixture
+async def unmigrated(stack: Stack) -> AsyncIterator[Database]:
+    async with empty_database(stack) as database:
+        yield database
+
+
+async def test_one_process_can_upgrade_two_databases_concurrently(stack: Stack, unmigrated: Database) -> None:
+    async with empty_database(stack) as other:
+        await asyncio.gather(upgrade(unmigrated.owner), upgrade(other.owner))
+
+        assert [await is_at_head(database.owner) for database in (unmigrated, other)] == [True, True]
 
 
 async def test_alembic_check_finds_no_differences(database: Database) -> None:
