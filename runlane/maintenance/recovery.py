@@ -315,21 +315,25 @@ WHERE j.completed_at IS NULL AND j.dispatch_id IS NOT NULL AND j.status = {IN_PR
 LIMIT $1
 """
 
+# A workflow has many batches, so its shard is looked up in a separate step.
 _ORPHANED: Final = f"""
 WITH out AS MATERIALIZED (
   SELECT DISTINCT dispatch_id FROM jobs
   WHERE completed_at IS NULL AND dispatch_id IS NOT NULL AND dispatch_id > $1
+), batches AS MATERIALIZED (
+  SELECT out.dispatch_id, d.id IS NULL AS is_missing, d.workflow_id, d.closed_at FROM out
+  LEFT JOIN LATERAL (
+    SELECT d.id, d.workflow_id, d.closed_at FROM dispatches d WHERE d.id = out.dispatch_id OFFSET 0
+  ) d ON true
+), closed_shards AS MATERIALIZED (
+  SELECT b.workflow_id FROM (SELECT DISTINCT workflow_id FROM batches) b,
+  LATERAL (SELECT s.closed_at FROM run_shards s WHERE s.workflow_id = b.workflow_id OFFSET 0) s
+  WHERE s.closed_at < clock_timestamp() - interval '{ORPHANED_S} s'
 )
-SELECT out.dispatch_id FROM out
-LEFT JOIN LATERAL (
-  SELECT d.id, d.workflow_id, d.closed_at FROM dispatches d WHERE d.id = out.dispatch_id OFFSET 0
-) d ON true
-LEFT JOIN LATERAL (
-  SELECT s.closed_at FROM run_shards s WHERE s.workflow_id = d.workflow_id OFFSET 0
-) s ON true
-WHERE d.id IS NULL OR d.closed_at < clock_timestamp() - interval '{ORPHANED_S} s'
-   OR s.closed_at < clock_timestamp() - interval '{ORPHANED_S} s'
-ORDER BY out.dispatch_id LIMIT $2
+SELECT dispatch_id FROM batches
+WHERE is_missing OR closed_at < clock_timestamp() - interval '{ORPHANED_S} s'
+   OR workflow_id IN (SELECT workflow_id FROM closed_shards)
+ORDER BY dispatch_id LIMIT $2
 """
 
 _STALLED: Final = f"""

@@ -10,6 +10,7 @@ import pytest
 from benchmarks import growth
 from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
+from runlane.maintenance import recovery
 from runlane.registry.jobs import claims
 from tests.support.databases import Database, open_loader
 
@@ -29,9 +30,23 @@ async def test_claim_and_sweep_cost_stays_bounded_with_100_000_finished_jobs(
     async with await open_loader(stack, database) as loader:
         await growth.add_finished(loader, dataset, 100_000)
 
+    await pool.expire_connections()  # Reused statements would switch to generic plans halfway.
     grown = growth.Growth(100_000, without, await growth.buffers(pool, dataset))
     assert grown.claim <= growth.MAX_RATIO, grown
     assert grown.sweeps <= growth.MAX_RATIO, grown
+
+
+async def test_orphan_sweep_looks_up_the_shard_once_per_workflow(
+    database: Database, pool: Pool, workspace_id: UUID
+) -> None:
+    await growth.create_dataset(pool, database.owner, workspace_id, live=600)
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL enable_memoize = off")  # As chosen when most jobs are finished.
+        scans = "SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables WHERE relname = 'run_shards'"
+        before = await conn.fetchval(scans)
+
+        assert await recovery.find_orphaned(conn, UUID(int=0), 100) == []
+        assert await conn.fetchval(scans) - before == 1
 
 
 async def test_claim_evaluates_batch_wide_conditions_once(
