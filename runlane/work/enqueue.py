@@ -168,8 +168,12 @@ FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea
   AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
   (SELECT clock_timestamp() AS at) AS clock
 ORDER BY i.key, i.id
-ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING
 """
+
+# This clause costs a lock and a WAL record per row, so batches without keys do not use it.
+_INSERT_KEYED_ITEMS: Final = (
+    f"{_INSERT_ITEMS} ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING"
+)
 
 _INSERT_DETAILS: Final = """
 INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
@@ -311,8 +315,9 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
         for provenance, same in groupby(item.provenance for item in items)
         for text in repeat(encode_provenance(provenance), len(list(same)))
     ]
+    statement = _INSERT_ITEMS if all(item.key is None for item in items) else _INSERT_KEYED_ITEMS
     inserted = await query.execute(
-        conn, _INSERT_ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
+        conn, statement, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
         [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],
         [i.source for i in items], [row.open_deps for row in rows], [i.run_after for i in items],
         [i.delay for i in items],
