@@ -6,7 +6,6 @@ measured before and after each load so that background activity affects both.
 
 import argparse
 import asyncio
-import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -37,6 +36,7 @@ from benchmarks import (
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
 from benchmarks.report import Bound
+from benchmarks.turns import Turn, Turns
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool, open_pool
 
@@ -100,20 +100,20 @@ async def _bus(session: Session) -> list[Bound]:
     return [redaction_cost.bound(), *(await bus.measure(session.platform.stack)).bounds()]
 
 
-async def _work(session: Session) -> list[Bound]:
-    measured = await work.measure(session.platform.stack.folder.parent, os.environ)
+async def _work(session: Session, turn: Turn) -> list[Bound]:
+    measured = await work.measure(session.platform.stack, turn)
     announce(measured.line())
     return measured.bounds()
 
 
-async def _growth(session: Session, meanwhile: Awaitable[None] | None = None) -> list[Bound]:
-    table_growth = await growth.measure(session.platform.stack, meanwhile=meanwhile)
+async def _growth(session: Session, turn: Turn) -> list[Bound]:
+    table_growth = await growth.measure(session.platform.stack, turn)
     announce(growth.table(table_growth))
     return growth.bounds(table_growth)
 
 
-async def _lists(session: Session, run_setup: lists.SetupRunner | None = None) -> list[Bound]:
-    return [timing.bound() for timing in await lists.measure(session.platform, run_setup)]
+async def _lists(session: Session, turn: Turn) -> list[Bound]:
+    return [timing.bound() for timing in await lists.measure(session.platform, turn)]
 
 
 async def _scaling(session: Session, *, only_run_size: bool = False) -> list[Bound]:
@@ -142,14 +142,17 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "throughput": _throughput,
     "deliveries": _deliveries,
     "bus": _bus,
-    "work": _work,
-    "growth": _growth,
-    "lists": _lists,
     "scaling": _scaling,
     "run-size": partial(_scaling, only_run_size=True),
     "merges": _merges,
     "large": _large,
 }
+LARGE_TABLE_PARTS: Final[Mapping[str, Callable[[Session, Turn], Awaitable[list[Bound]]]]] = {
+    "work": _work,
+    "growth": _growth,
+    "lists": _lists,
+}
+"""These parts run last. They fill their tables at the same time, and then take turns to measure."""
 
 
 async def _measure(
@@ -158,7 +161,6 @@ async def _measure(
     """Run the selected parts, and add their results to `bounds` and `details` as they arrive."""
 
     async def run(name: str, part: Awaitable[list[Bound]]) -> None:
-        announce(f"Measuring: {name}")
         bounds[name] = await part
         print("\n".join(bound.line() for bound in bounds[name]), flush=True)
 
@@ -171,14 +173,17 @@ async def _measure(
     ):
         client = await Client.connect(platform.settings.temporal_address)
         session = Session(platform, pool, client, options, details)
-        # These two parts fill their tables at the same time.
-        overlaps = {"growth", "lists"} <= set(options.only)
-        for name in options.only:
+        for name in filter(PARTS.__contains__, options.only):
             await wait_until_drained(pool)
-            if overlaps and name == "lists":
-                await run(name, _lists(session, lambda setup: run("growth", _growth(session, setup))))
-            elif not (overlaps and name == "growth"):
-                await run(name, PARTS[name](session))
+            announce(f"Measuring: {name}")
+            await run(name, PARTS[name](session))
+        if selected := [name for name in LARGE_TABLE_PARTS if name in options.only]:
+            await wait_until_drained(pool)
+            announce(f"Filling the tables of: {', '.join(selected)}")
+            turns = Turns(len(selected))
+            async with asyncio.TaskGroup() as group:
+                for name in selected:
+                    group.create_task(run(name, LARGE_TABLE_PARTS[name](session, turns.take(name))))
         announce("Stopping")
 
 
@@ -190,7 +195,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--only",
         nargs="+",
-        choices=PARTS,
+        choices=[*PARTS, *LARGE_TABLE_PARTS],
         default=DEFAULT_PARTS,
         help=f"default: {' '.join(DEFAULT_PARTS)}",
     )

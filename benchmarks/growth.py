@@ -3,7 +3,6 @@
 The real functions run in transactions that are rolled back.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -13,7 +12,9 @@ from uuid import UUID, uuid4
 
 import asyncpg
 
+from benchmarks.installation import bulk_loading
 from benchmarks.report import Bound
+from benchmarks.turns import Turn
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
 from runlane.embedded.supervisor import Stack
@@ -106,7 +107,7 @@ FROM pg_stat_get_backend_io(pg_backend_pid()) WHERE object = 'relation'
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """Buffer counts by operation, before and after adding `finished` jobs."""
+    """Buffer counts by operation, without and with `finished` jobs."""
 
     finished: int
     before: Mapping[str, int]
@@ -141,27 +142,32 @@ def table(growth: Growth) -> str:
     return "\n".join([*lines, ""])
 
 
-async def measure(stack: Stack, finished: int = FINISHED, meanwhile: Awaitable[None] | None = None) -> Growth:
-    """Measure on a separate database that no platform process uses.
+async def measure(stack: Stack, turn: Turn) -> Growth:
+    """Measure on two databases, without and with finished jobs, that no platform process uses.
 
-    `meanwhile` runs while the finished jobs are added, but not while buffers are counted. A long transaction
-    in any database keeps PostgreSQL from pruning the rows of rolled-back rounds, which inflates the counts.
+    Buffers are counted only during `turn`. A long transaction in any database keeps PostgreSQL from pruning
+    the rows of rolled-back rounds, which inflates the counts.
     """
-    async with temporary_database(stack, "growth") as (owner_url, pool):
+    async with _open_dataset(stack, 0) as without, _open_dataset(stack, FINISHED) as grown, turn:
+        return Growth(FINISHED, await buffers(*without), await buffers(*grown))
+
+
+@asynccontextmanager
+async def _open_dataset(stack: Stack, finished: int) -> AsyncIterator[tuple[Pool, "Dataset"]]:
+    name = f"growth_{finished}"
+    async with temporary_database(stack, name) as (owner_url, pool):
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
         dataset = await create_dataset(pool, owner_url, workspace_id)
-        without = await buffers(pool, dataset)
-        # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
-        admin_url = database_url(str(stack.database_admin), "growth")
-        no_checks = {"session_replication_role": "replica"}
-        async with (
-            await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader,
-            asyncio.TaskGroup() as group,
-        ):
-            group.create_task(add_finished(loader, dataset, finished))
-            if meanwhile is not None:
-                await meanwhile
-        return Growth(finished, without, await buffers(pool, dataset))
+        if finished:
+            # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
+            admin_url = database_url(str(stack.database_admin), name)
+            no_checks = {"session_replication_role": "replica"}
+            async with (
+                bulk_loading(stack),
+                await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader,
+            ):
+                await add_finished(loader, dataset, finished)
+        yield pool, dataset
 
 
 @asynccontextmanager

@@ -9,9 +9,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+import asyncpg
 import structlog
 
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
+from runlane.embedded.supervisor import Stack
 
 _BEGAN: Final = time.monotonic()
 
@@ -33,3 +35,21 @@ async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platfo
         options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
         async with open_platform(options, environment) as platform:
             yield platform
+
+
+@asynccontextmanager
+async def bulk_loading(stack: Stack) -> AsyncIterator[None]:
+    """Turn off full-page writes while tables are filled, since the disk is often the bottleneck.
+
+    On exit, the setting is restored and a checkpoint writes out the data, so measurements are unaffected.
+    """
+    admin = await asyncpg.connect(stack.database_admin)
+    try:
+        await admin.execute("ALTER SYSTEM SET full_page_writes = off")
+        await admin.execute("SELECT pg_reload_conf()")
+        yield
+        await admin.execute("ALTER SYSTEM RESET full_page_writes")
+        await admin.execute("SELECT pg_reload_conf()")
+        await admin.execute("CHECKPOINT")
+    finally:
+        await admin.close()

@@ -7,18 +7,19 @@ and rendering. The two sizes take turns, so that background load affects both.
 import base64
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from statistics import median
-from typing import Final, TypeAlias
+from typing import Final
 
 import asyncpg
 import httpx2
 
 from benchmarks.growth import temporary_database
-from benchmarks.installation import announce
+from benchmarks.installation import bulk_loading
 from benchmarks.report import Bound
+from benchmarks.turns import Turn
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
 from tests.support.api_harness import open_api
@@ -34,9 +35,6 @@ PAGE_SIZE: Final = 50
 WARM_UP_ROUNDS: Final = 5
 """Besides the request that checks the page. PostgreSQL may switch to a generic plan after five executions."""
 ROUNDS: Final = 7
-
-SetupRunner: TypeAlias = Callable[[Awaitable[None]], Awaitable[None]]
-"""Awaits the filling of the tables, and may do other work at the same time."""
 
 LISTS: Final = {
     "/runs": "-created_at",
@@ -174,19 +172,10 @@ class _Console:
             raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
 
 
-async def measure(platform: Platform, run_setup: SetupRunner | None = None) -> list[Timing]:
+async def measure(platform: Platform, turn: Turn) -> list[Timing]:
     """Time the first and last page of every list."""
     timings = []
-    consoles: list[_Console] = []
-    async with AsyncExitStack() as stack:
-
-        async def set_up() -> None:
-            consoles.append(await stack.enter_async_context(_open_console(platform, SMALL)))
-            consoles.append(await stack.enter_async_context(_open_console(platform, LARGE)))
-
-        await (run_setup(set_up()) if run_setup else set_up())
-        small, large = consoles
-        announce(f"Timing {len(LISTS)} lists")
+    async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large, turn:
         for path, order in LISTS.items():
             pages = await small.find_pages(path, order), await large.find_pages(path, order)
             for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):
@@ -215,7 +204,8 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
     ):
         admin = await asyncpg.connect(database_url(str(stack.database_admin), name))
         try:
-            first_id = await _insert_rows(admin, rows)
+            async with bulk_loading(stack):
+                first_id = await _insert_rows(admin, rows)
         finally:
             await admin.close()
         yield _Console(client, {"run_id": first_id, "integration_id": first_id})

@@ -4,20 +4,23 @@ Rounds alternate between an empty platform and one with a million archived items
 """
 
 import asyncio
+import os
 import statistics
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 from benchmarks import work_kinds
+from benchmarks.installation import bulk_loading
 from benchmarks.latency import open_client, percentiles
 from benchmarks.report import Bound
-from benchmarks.work_loads import PACE_PER_S, TIMEOUT_S, LoadGenerator, Round, fill_archive
+from benchmarks.turns import Turn
+from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round, fill_archive
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import open_pool
+from runlane.embedded.supervisor import Stack
 from tests.support.paths import ROOT
 
 ARCHIVED: Final = 1_000_000
@@ -80,16 +83,16 @@ class WorkResults:
         ]
 
 
-async def measure(folder: Path, environment: Mapping[str, str]) -> WorkResults:
-    application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
-    env = {**environment, **application}
+async def measure(main: Stack, turn: Turn) -> WorkResults:
+    """Measure on two more installations, whose processes are forked by the fork server of `main`."""
     async with AsyncExitStack() as stack:
         async with asyncio.TaskGroup() as group:
             opening = [
-                group.create_task(stack.enter_async_context(_open(folder / name, env, archived)))
-                for name, archived in (("fresh", 0), ("grown", ARCHIVED))
+                group.create_task(stack.enter_async_context(_open(main, archived)))
+                for archived in (0, ARCHIVED)
             ]
         fresh, grown = (task.result() for task in opening)
+        await stack.enter_async_context(turn)
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
         _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
@@ -100,19 +103,21 @@ async def measure(folder: Path, environment: Mapping[str, str]) -> WorkResults:
 
 
 @asynccontextmanager
-async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIterator[LoadGenerator]:
+async def _open(main: Stack, archived: int) -> AsyncIterator[LoadGenerator]:
     """Open a platform, warm it up, fill its archive and vacuum it."""
+    env = {**os.environ, "RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
+    folder = main.folder.with_name(f"work-{archived}")
+    options = PlatformOptions(folder, processes=PROCESSES, guarded=True, fork_server=main.fork_server)
     async with (
-        open_platform(PlatformOptions(folder, processes=PROCESSES, guarded=True), env) as platform,
+        open_platform(options, env) as platform,
         await open_pool(platform.settings.database_system_url, size=1, name="bench") as pool,
         await open_pool(_admin_url(platform), size=2, name="bench") as admin,
         open_client(platform) as http,
     ):
         loads = LoadGenerator(http, pool, platform.workspace_id)
         await loads.round()
-        await fill_archive(admin, platform.workspace_id, archived)
-        # Checkpoint now, so that writing out the archive does not slow down the rounds.
-        await admin.execute("CHECKPOINT", timeout=TIMEOUT_S)
+        async with bulk_loading(platform.stack):
+            await fill_archive(admin, platform.workspace_id, archived)
         yield loads
 
 

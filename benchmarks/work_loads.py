@@ -11,7 +11,6 @@ from uuid import UUID
 import httpx2
 
 from benchmarks.cost import is_drained
-from benchmarks.growth import NTH_ID
 from benchmarks.installation import announce
 from benchmarks.work_kinds import NOOP
 from runlane.db.connection import Pool
@@ -65,20 +64,24 @@ UPDATE work_items SET status = 'done', ended_at = clock_timestamp(), lease_expir
 WHERE workspace_id = $1 AND id = $2
 """
 
-_FILL_ARCHIVE: Final = f"""
-WITH inserted AS (
-  INSERT INTO work_items (id, workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
-                          ended_at, archived_at)
-  SELECT {NTH_ID}, $1, $2, 'general', 'done', 5, 'old/' || 10000000 + n, sha256(''), 'doc/' || n / 10, 1,
-    now(), now()
-  FROM generate_series($3::int, $4::int) AS n
-  RETURNING workspace_id, id
-)
+# Unlike `growth.NTH_ID`, these ids have a given prefix, so that two statements can generate the same ones.
+_ARCHIVED_ID: Final = "($2 || lpad(to_hex(n), 12, '0'))::uuid"
+
+_FILL_TABLES: Final = {
+    "work_items": f"""
+INSERT INTO work_items (workspace_id, id, kind, lane, status, priority, key, body_hash, source, attempt,
+                        ended_at, archived_at)
+SELECT $1, {_ARCHIVED_ID}, '{NOOP.name}', 'general', 'done', 5, 'old/' || 10000000 + n, sha256(''),
+  'doc/' || n / 10, 1, now(), now()
+FROM generate_series(1, $3::int) AS n
+""",  # noqa: S608  # Interpolates only constants.
+    "work_item_archive": f"""
 INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
-SELECT workspace_id, id, (SELECT to_jsonb(d) FROM work_item_details d LIMIT 1),
+SELECT $1, {_ARCHIVED_ID}, (SELECT to_jsonb(d) FROM work_item_details d LIMIT 1),
   (SELECT jsonb_build_array(a) FROM work_attempts a LIMIT 1)
-FROM inserted
-"""  # noqa: S608  # Interpolates only constants.
+FROM generate_series(1, $3::int) AS n
+""",  # noqa: S608  # Interpolates only constants.
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,12 +166,13 @@ class LoadGenerator:
 
 async def fill_archive(admin: Pool, workspace_id: UUID, items: int) -> None:
     """Insert archived items of realistic size and vacuum them. `admin` is a superuser's pool of two."""
+    id_prefix = await admin.fetchval("SELECT left(uuidv7()::text, 24)")
 
-    async def insert(first: int, last: int) -> None:
+    # One writer per table is fastest, because PostgreSQL then appends to the indexes without searching them.
+    async def fill(table: str) -> None:
         async with admin.acquire() as conn, conn.transaction():
             await conn.execute("SET LOCAL session_replication_role = replica")  # Skips foreign key checks.
-            await conn.execute(_FILL_ARCHIVE, workspace_id, NOOP.name, first, last, timeout=TIMEOUT_S)
+            await conn.execute(_FILL_TABLES[table], workspace_id, id_prefix, items, timeout=TIMEOUT_S)
+        await admin.execute(f"VACUUM ANALYZE {table}", timeout=TIMEOUT_S)
 
-    await asyncio.gather(insert(1, items // 2), insert(items // 2 + 1, items))
-    tables = "work_items", "work_item_archive"
-    await asyncio.gather(*(admin.execute(f"VACUUM ANALYZE {name}", timeout=TIMEOUT_S) for name in tables))
+    await asyncio.gather(*map(fill, _FILL_TABLES))

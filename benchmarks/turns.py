@@ -1,0 +1,29 @@
+"""Coordination of benchmark parts that set up at the same time but must be measured one at a time."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TypeAlias
+
+from benchmarks.installation import announce
+
+Turn: TypeAlias = AbstractAsyncContextManager[None]
+"""A part enters this when it is set up, and measures inside it."""
+
+
+class Turns:
+    """Gives each of a fixed number of concurrent parts the machine to itself, once."""
+
+    def __init__(self, parts: int) -> None:
+        self._barrier = asyncio.Barrier(parts)
+        self._lock = asyncio.Lock()
+
+    @asynccontextmanager
+    async def take(self, name: str) -> AsyncIterator[None]:
+        """Enter when all parts are set up and no other is measuring. Exit when all have measured."""
+        announce(f"Ready: {name}")
+        await self._barrier.wait()
+        async with self._lock:
+            announce(f"Measuring: {name}")
+            yield
+        await self._barrier.wait()
