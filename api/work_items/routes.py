@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from functools import cache
 from typing import Annotated
 
 from fastapi import Path, Query
@@ -40,7 +41,7 @@ from runlane.db.idempotency import StoredResponse
 from runlane.work import admin, dead_letters, enqueue, queries
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.model import NewItem
-from runlane.work.registry import load_kinds, require_kind, validate_payload
+from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
 
 router = create_router("work items")
@@ -166,9 +167,11 @@ def _validate_items(
     first: Invalid | None = None
     errors: dict[str, str] = {}
     provenance: dict[str, object] = {access.principal.actor_type: str(access.principal.id)}
+    get_validator = cache(lambda name: build_payload_validator(kinds[name]))
     for index, item in enumerate(items):
         try:
-            validated.append(_new_item(kinds, item, provenance))
+            kind = require_kind(kinds, item.kind)
+            validated.append(_new_item(kind, item, get_validator(item.kind)(item.payload), provenance))
         except Invalid as error:
             first = first or error
             errors |= _item_errors(index, error)
@@ -192,13 +195,12 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
     ]
 
 
-def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, provenance: Mapping[str, object]) -> NewItem:
-    kind = require_kind(kinds, item.kind)
+def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mapping[str, object]) -> NewItem:
     return NewItem(
         kind=kind.name,
         lane=kind.lane,
         priority=kind.priority if item.priority is None else item.priority,
-        payload=validate_payload(kind, item.payload),
+        payload=payload,
         key=item.key,
         source=item.source,
         run_after=item.run_after,

@@ -146,6 +146,13 @@ def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) ->
         raise Invalid(detail, code="work.cycle", fields={"items": cycle}) from error
 
 
+# Ascending UUIDv7s that share one timestamp. The range of the random half fixes the two variant bits. Calling
+# uuidv7() per row is slower, because a server built without OpenSSL opens the random device on each call.
+_GENERATE_IDS: Final = f"""
+SELECT ((SELECT left(uuidv7()::text, 19)) || to_hex(random({-(2**63)}, {-(2**62) - 1})))::uuid AS id
+FROM generate_series(1, $1) ORDER BY id
+"""
+
 _FIND_BY_KEY: Final = """
 SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
 """
@@ -278,7 +285,7 @@ async def _make_rows(
     new = [index for index in plan.order if index not in existing]
     if not new:
         return {}
-    generated = await conn.fetch("SELECT uuidv7() AS id FROM generate_series(1, $1)", len(new))
+    generated = await conn.fetch(_GENERATE_IDS, len(new))
     ids = {index: row["id"] for index, row in zip(new, generated, strict=True)}
     ids |= {index: result.id for index, result in existing.items()}
     after = {index: [plan.resolve(dep, ids) for dep in plan.items[index].after] for index in new}

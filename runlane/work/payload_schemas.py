@@ -1,11 +1,12 @@
 """Validation of work item payloads against the JSON Schema that an application registered for their kind."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
+import orjson
 import pydantic_core
 from jsonschema import Draft202012Validator, ValidationError, validators
 from jsonschema.protocols import Validator
@@ -56,12 +57,16 @@ def _build_validator(schema_json: bytes) -> Validator:
     return validator
 
 
-def schema_errors(schema: Mapping[str, Any], payload: Any) -> Iterator[tuple[str, str]]:
-    """Validate a payload against a JSON Schema, and yield `(dotted field path, message)` for each error.
+def compile_schema(schema: Mapping[str, Any]) -> Callable[[str], Iterable[tuple[str, str]]]:
+    """Return a function that validates JSON text against a JSON Schema.
 
-    Messages omit the values, which may be secret.
+    It yields `(dotted field path, message)` for each error. Messages omit the values, which may be secret.
     """
-    for error in _build_validator(pydantic_core.to_json(schema)).iter_errors(payload):
+    return partial(_find_errors, _build_validator(pydantic_core.to_json(schema)))
+
+
+def _find_errors(validator: Validator, text: str) -> Iterator[tuple[str, str]]:
+    for error in validator.iter_errors(orjson.loads(text)):
         path = [str(part) for part in error.absolute_path]
         if error.validator == "required":
             for name in error.validator_value:

@@ -6,12 +6,12 @@ importing the application, even while no worker is running.
 """
 
 import json
-from collections.abc import Collection, Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Final
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 from sqlalchemy import Text, select
 from sqlalchemy.dialects.postgresql import insert
 
@@ -75,17 +75,32 @@ def validate_payload(kind: AnyKind, payload: object) -> str:
     Raises:
         Invalid: `work.payload`, with the errors in `fields`.
     """
-    text = _encode(kind.name, payload)
-    if isinstance(kind, KindSpec):
-        from runlane.work.payload_schemas import schema_errors  # jsonschema is slow to import.
+    return build_payload_validator(kind)(payload)
 
-        _reject(kind.name, schema_errors(kind.payload_schema, json.loads(text)))
+
+def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
+    """Return the equivalent of `validate_payload` for one kind, which is faster for many payloads."""
+    if isinstance(kind, KindSpec):
+        from runlane.work.payload_schemas import compile_schema  # jsonschema is slow to import.
+
+        find_errors = compile_schema(kind.payload_schema)
+    else:
+        find_errors = partial(_model_errors, kind.payload)
+
+    def validate(payload: object) -> str:
+        text = _encode(kind.name, payload)
+        _reject(kind.name, find_errors(text))
         return text
+
+    return validate
+
+
+def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]]:
     try:
-        kind.payload.model_validate_json(text)
+        model.model_validate_json(text)
     except ValidationError as error:
-        _reject(kind.name, field_errors(error, show_values=False).items())
-    return text
+        return field_errors(error, show_values=False).items()
+    return ()
 
 
 def _encode(name: str, payload: object) -> str:

@@ -233,6 +233,14 @@ async def test_enqueue_does_not_deadlock_with_completion(queue: QueueHarness) ->
     assert (await queue.row(added.id))["open_deps"] == 1
 
 
+async def test_ids_are_uuidv7s_that_ascend_within_and_between_batches(queue: QueueHarness) -> None:
+    async with queue.pool.acquire() as conn, conn.transaction():
+        ids = [r.id for _ in range(20) for r in await enqueue(conn, queue.workspace_id, [item()] * 50)]
+
+    assert ids == sorted(set(ids))
+    assert {UUID(str(item_id)).version for item_id in ids} == {7}  # None if the variant bits are wrong.
+
+
 async def test_items_of_a_batch_are_claimed_in_batch_order(queue: QueueHarness) -> None:
     ids = await queue.add(*(item(n, key=f"k{(n * 7) % 20}" if n % 3 else None) for n in range(20)))
 
