@@ -7,7 +7,7 @@ measured before and after each load so that background activity affects both.
 import argparse
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Final
 from uuid import UUID
@@ -37,11 +37,11 @@ from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
 from benchmarks.report import Bound
 from benchmarks.turns import Turn, Turns
-from runlane.cli.platform import Platform
+from runlane.cli.platform import PROCESSES, Platform
 from runlane.db.connection import Pool, open_pool
 
 LATENCY_RUNS: Final = 60
-DEFAULT_PARTS: Final = ["idle", "latency", "throughput", "deliveries", "bus", "work", "growth", "lists"]
+DEFAULT_PARTS: Final = ["latency", "throughput", "deliveries", "bus", "idle", "work", "growth", "lists"]
 
 
 @dataclass(slots=True)
@@ -54,6 +54,7 @@ class Session:
     options: argparse.Namespace
     details: dict[str, object]
     """Measurements for the results file, besides the bounds."""
+    has_timed_startup: asyncio.Event = field(default_factory=asyncio.Event)
     _targets: list[UUID] | None = None
 
     async def targets(self) -> list[UUID]:
@@ -64,8 +65,10 @@ class Session:
         return self._targets
 
 
-async def _idle(session: Session) -> list[Bound]:
-    measured = await idle.measure()
+async def _idle(session: Session, turn: Turn) -> list[Bound]:
+    measured = await idle.measure(session.has_timed_startup)
+    async with turn:  # Only makes the other parts wait for this one.
+        pass
     announce(measured.line())
     session.details["idle"] = asdict(measured)
     return [measured.bound()]
@@ -137,7 +140,6 @@ async def _large(session: Session) -> list[Bound]:
 
 
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
-    "idle": _idle,
     "latency": _latency,
     "throughput": _throughput,
     "deliveries": _deliveries,
@@ -147,12 +149,13 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "merges": _merges,
     "large": _large,
 }
-LARGE_TABLE_PARTS: Final[Mapping[str, Callable[[Session, Turn], Awaitable[list[Bound]]]]] = {
+CONCURRENT_PARTS: Final[Mapping[str, Callable[[Session, Turn], Awaitable[list[Bound]]]]] = {
+    "idle": _idle,
     "work": _work,
     "growth": _growth,
     "lists": _lists,
 }
-"""These parts run last. They fill their tables at the same time, and then take turns to measure."""
+"""These parts run last. They do their untimed work at the same time, and then take turns for the rest."""
 
 
 async def _measure(
@@ -177,13 +180,17 @@ async def _measure(
             await wait_until_drained(pool)
             announce(f"Measuring: {name}")
             await run(name, PARTS[name](session))
-        if selected := [name for name in LARGE_TABLE_PARTS if name in options.only]:
+        if selected := [name for name in CONCURRENT_PARTS if name in options.only]:
             await wait_until_drained(pool)
-            announce(f"Filling the tables of: {', '.join(selected)}")
+            announce(f"Setting up: {', '.join(selected)}")
+            # These parts need only the installation's servers.
+            await asyncio.gather(*map(platform.stack.stop_process, PROCESSES))
             turns = Turns(len(selected))
             async with asyncio.TaskGroup() as group:
                 for name in selected:
-                    group.create_task(run(name, LARGE_TABLE_PARTS[name](session, turns.take(name))))
+                    group.create_task(run(name, CONCURRENT_PARTS[name](session, turns.take(name))))
+                    if name == "idle":
+                        await session.has_timed_startup.wait()
         announce("Stopping")
 
 
@@ -195,7 +202,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--only",
         nargs="+",
-        choices=[*PARTS, *LARGE_TABLE_PARTS],
+        choices=[*PARTS, *CONCURRENT_PARTS],
         default=DEFAULT_PARTS,
         help=f"default: {' '.join(DEFAULT_PARTS)}",
     )

@@ -47,18 +47,20 @@ class IdleStack:
         return Bound("idle embedded stack, PSS", self.pss_mib, LIMIT_MIB, False, "MiB")
 
 
-async def measure() -> IdleStack:
+async def measure(has_started: asyncio.Event) -> IdleStack:
     """Start and stop an installation twice. Return the first start-up time and the higher memory use.
+
+    Sets `has_started` after the first start. Nothing is timed after that, so other work may then run.
 
     Raises:
         RuntimeError: It did not start.
     """
     with tempfile.TemporaryDirectory(prefix="runlane-idle-", ignore_cleanup_errors=True) as folder:
-        starts = [await _measure_start(f"{folder}/state") for _ in range(2)]
+        starts = [await _measure_start(f"{folder}/state", has_started) for _ in range(2)]
     return replace(max(starts, key=lambda start: start.pss_mib), startup_s=starts[0].startup_s)
 
 
-async def _measure_start(state_dir: str) -> IdleStack:
+async def _measure_start(state_dir: str, has_started: asyncio.Event) -> IdleStack:
     env = {**_ENVIRONMENT, "RUNLANE_STATE_DIR": state_dir}
     began = time.monotonic()
     supervisor = await asyncio.create_subprocess_exec(
@@ -68,9 +70,11 @@ async def _measure_start(state_dir: str) -> IdleStack:
     try:
         await supervisor.stderr.readuntil(b"scan: ready")
         startup_s = time.monotonic() - began
+        has_started.set()
         await asyncio.sleep(SETTLE_S)
         servers = [f"{binary} ({binary.source})" for binary in read_records(Path(state_dir)).values()]
-        return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)), servers)
+        memory = await asyncio.to_thread(_memory_mib, psutil.Process(supervisor.pid))
+        return IdleStack(startup_s, *memory, servers)
     except asyncio.IncompleteReadError as error:
         raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
     finally:

@@ -16,6 +16,7 @@ from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.embedded.supervisor import Stack
 
 _BEGAN: Final = time.monotonic()
+_BULK_LOAD_SETTINGS: Final = {"full_page_writes": "off", "max_wal_size": "4GB", "wal_init_zero": "off"}
 
 
 def announce(message: str) -> None:
@@ -39,16 +40,17 @@ async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platfo
 
 @asynccontextmanager
 async def bulk_loading(stack: Stack) -> AsyncIterator[None]:
-    """Turn off full-page writes while tables are filled, since the disk is often the bottleneck.
+    """Make PostgreSQL write less while tables are filled, since the disk is often the bottleneck.
 
-    On exit, the setting is restored and a checkpoint writes out the data, so measurements are unaffected.
+    On exit, the settings are restored and a checkpoint writes out the data, before any measurement.
     """
     admin = await asyncpg.connect(stack.database_admin)
     try:
-        await admin.execute("ALTER SYSTEM SET full_page_writes = off")
+        for name, value in _BULK_LOAD_SETTINGS.items():
+            await admin.execute(f"ALTER SYSTEM SET {name} = '{value}'")
         await admin.execute("SELECT pg_reload_conf()")
         yield
-        await admin.execute("ALTER SYSTEM RESET full_page_writes")
+        await admin.execute("ALTER SYSTEM RESET ALL")
         await admin.execute("SELECT pg_reload_conf()")
         await admin.execute("CHECKPOINT")
     finally:

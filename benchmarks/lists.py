@@ -16,8 +16,7 @@ from typing import Final
 import asyncpg
 import httpx2
 
-from benchmarks.growth import temporary_database
-from benchmarks.installation import bulk_loading
+from benchmarks.growth import set_unlogged, temporary_database
 from benchmarks.report import Bound
 from benchmarks.turns import Turn
 from runlane.cli.platform import Platform
@@ -198,14 +197,14 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
         "database_system_url": database_url(stack.urls.database_system, name),
     }
     async with (
-        temporary_database(stack, name) as (_, pool),
+        temporary_database(stack, name) as (owner_url, pool),
         open_api(platform.settings.model_copy(update=urls), pool) as api,
         signed_in(api, await insert_workspace(pool, "lists", [])) as client,
     ):
+        await set_unlogged(owner_url)
         admin = await asyncpg.connect(database_url(str(stack.database_admin), name))
         try:
-            async with bulk_loading(stack):
-                first_id = await _insert_rows(admin, rows)
+            first_id = await _insert_rows(admin, rows)
         finally:
             await admin.close()
         yield _Console(client, {"run_id": first_id, "integration_id": first_id})

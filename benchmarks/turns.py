@@ -1,6 +1,7 @@
 """Coordination of benchmark parts that set up at the same time but must be measured one at a time."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TypeAlias
@@ -21,6 +22,7 @@ class Turns:
     @asynccontextmanager
     async def take(self, name: str) -> AsyncIterator[None]:
         """Enter when all parts are set up and no other is measuring. Exit when all have measured."""
+        await asyncio.to_thread(os.sync)  # Writing out this part's data later would slow down commits.
         announce(f"Ready: {name}")
         await self._barrier.wait()
         async with self._lock:

@@ -25,6 +25,7 @@ from tests.support.paths import ROOT
 
 ARCHIVED: Final = 1_000_000
 ROUNDS: Final = 3
+WARM_UP_ITEMS: Final = 2_000
 WARM_UP_PACED_ITEMS: Final = 200
 PROCESSES: Final = ("api", "core", "lanes", "work")
 
@@ -115,7 +116,7 @@ async def _open(main: Stack, archived: int) -> AsyncIterator[LoadGenerator]:
         open_client(platform) as http,
     ):
         loads = LoadGenerator(http, pool, platform.workspace_id)
-        await loads.round()
+        await loads.round(WARM_UP_ITEMS)
         async with bulk_loading(platform.stack):
             await fill_archive(admin, platform.workspace_id, archived)
         yield loads

@@ -100,17 +100,17 @@ class LoadGenerator:
     pool: Pool
     workspace_id: UUID
 
-    async def round(self) -> Round:
-        """Enqueue and process `ITEMS` items."""
+    async def round(self, count: int = ITEMS) -> Round:
+        """Enqueue and process `count` items, a multiple of `MAX_ITEMS_PER_REQUEST`."""
         items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
         began = time.perf_counter()
         ids = [
-            item_id for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST) for item_id in await self._enqueue(items)
+            item_id for _ in range(count // MAX_ITEMS_PER_REQUEST) for item_id in await self._enqueue(items)
         ]
-        enqueued = ITEMS / (time.perf_counter() - began)
+        enqueued = count / (time.perf_counter() - began)
         await self._wait_until_idle()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
-        announce(f"{ITEMS:,} items: {enqueued:,.0f}/s enqueued, {processed or 0:,.0f}/s processed")
+        announce(f"{count:,} items: {enqueued:,.0f}/s enqueued, {processed or 0:,.0f}/s processed")
         assert processed, "Some items did not complete."
         return Round(enqueued, processed)
 
