@@ -109,8 +109,8 @@ async def _work(session: Session, turn: Turn) -> list[Bound]:
     return measured.bounds()
 
 
-async def _growth(session: Session, turn: Turn) -> list[Bound]:
-    table_growth = await growth.measure(session.platform.stack, turn)
+async def _growth(session: Session) -> list[Bound]:
+    table_growth = await growth.measure(session.platform.stack)
     announce(growth.table(table_growth))
     return growth.bounds(table_growth)
 
@@ -144,6 +144,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "throughput": _throughput,
     "deliveries": _deliveries,
     "bus": _bus,
+    "growth": _growth,
     "scaling": _scaling,
     "run-size": partial(_scaling, only_run_size=True),
     "merges": _merges,
@@ -152,7 +153,6 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
 CONCURRENT_PARTS: Final[Mapping[str, Callable[[Session, Turn], Awaitable[list[Bound]]]]] = {
     "idle": _idle,
     "work": _work,
-    "growth": _growth,
     "lists": _lists,
 }
 """These parts run last. They do their untimed work at the same time, and then take turns for the rest."""
@@ -163,9 +163,13 @@ async def _measure(
 ) -> None:
     """Run the selected parts, and add their results to `bounds` and `details` as they arrive."""
 
-    async def run(name: str, part: Awaitable[list[Bound]]) -> None:
+    async def record(name: str, part: Awaitable[list[Bound]]) -> None:
         bounds[name] = await part
         print("\n".join(bound.line() for bound in bounds[name]), flush=True)
+
+    async def run(name: str) -> None:
+        announce(f"Measuring: {name}")
+        await record(name, PARTS[name](session))
 
     settings = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8"}  # For the webhook receivers.
     if set(options.only) <= set(DEFAULT_PARTS):  # The other parts use the default number of slots.
@@ -176,19 +180,24 @@ async def _measure(
     ):
         client = await Client.connect(platform.settings.temporal_address)
         session = Session(platform, pool, client, options, details)
-        for name in filter(PARTS.__contains__, options.only):
+        sequential = [name for name in options.only if name in PARTS]
+        alongside = {}
+        if "growth" in sequential and "lists" in options.only:
+            # Each uses one core. Growth times nothing, and the lists compare alternating requests.
+            sequential.remove("growth")
+            alongside["lists"] = partial(run, "growth")
+        for name in sequential:
             await wait_until_drained(pool)
-            announce(f"Measuring: {name}")
-            await run(name, PARTS[name](session))
-        if selected := [name for name in CONCURRENT_PARTS if name in options.only]:
-            await wait_until_drained(pool)
-            announce(f"Setting up: {', '.join(selected)}")
+            await run(name)
+        if concurrent := [name for name in CONCURRENT_PARTS if name in options.only]:
+            announce(f"Setting up: {', '.join(concurrent)}")
             # These parts need only the installation's servers.
             await asyncio.gather(*map(platform.stack.stop_process, PROCESSES))
-            turns = Turns(len(selected))
+            turns = Turns(len(concurrent))
             async with asyncio.TaskGroup() as group:
-                for name in selected:
-                    group.create_task(run(name, CONCURRENT_PARTS[name](session, turns.take(name))))
+                for name in concurrent:
+                    turn = turns.take(name, alongside.get(name))
+                    group.create_task(record(name, CONCURRENT_PARTS[name](session, turn)))
                     if name == "idle":
                         await session.has_timed_startup.wait()
         announce("Stopping")

@@ -114,14 +114,15 @@ async def _round(
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""
     integrations: list[IntegrationRef] = []
-    for path in paths:
-        request = NewIntegration(
-            workspace_id, IntegrationKind.WEBHOOK, path, {"url": f"http://127.0.0.1:{receivers.port}{path}"},
-            events=["job.*"], signing_key=generate_signing_key(),
-        )  # fmt: skip
-        async with pool.acquire() as conn, conn.transaction():
+    async with pool.acquire() as conn, conn.transaction():
+        for path in paths:
+            config = {"url": f"http://127.0.0.1:{receivers.port}{path}"}
+            request = NewIntegration(
+                workspace_id, IntegrationKind.WEBHOOK, path, config,
+                events=["job.*"], signing_key=generate_signing_key(),
+            )  # fmt: skip
             row = await integration_service.create_integration(conn, request, keyring, AuditContext())
-        integrations.append(IntegrationRef(workspace_id, row.id))
+            integrations.append(IntegrationRef(workspace_id, row.id))
     sent: dict[UUID, float] = {}
     healthy = paths[1:]
     await wait_until_drained(pool)
@@ -132,8 +133,8 @@ async def _round(
         with suppress(TimeoutError):
             await asyncio.wait_for(receivers.wait_for(healthy, len(sent)), MAX_SPACING_S)
     await asyncio.wait_for(receivers.wait_for(healthy, events), LIMIT_S)
-    for integration in integrations:
-        async with pool.acquire() as conn, conn.transaction():
+    async with pool.acquire() as conn, conn.transaction():
+        for integration in integrations:
             await integration_service.delete_integration(conn, integration, AuditContext())
     receivers.round_ended.set()
     await wait_until(lambda: pool.fetchval(_SENDERS_HAVE_ENDED))

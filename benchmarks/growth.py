@@ -12,9 +12,9 @@ from uuid import UUID, uuid4
 
 import asyncpg
 
+from benchmarks.installation import bulk_loading
 from benchmarks.report import Bound
-from benchmarks.turns import Turn
-from runlane.db.connection import Connection, Pool, open_connection, open_pool
+from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance import recovery, workers
@@ -98,26 +98,6 @@ SELECT j.id, 1, j.workspace_id, coalesce(j.dispatch_id, j.run_id), $1, $2, 'grow
 FROM jobs j WHERE j.worker_id = $1 AND j.run_id = ANY($3::uuid[])
 """
 
-# A table can become unlogged only after those that refer to it, so this repeats until nothing changes.
-_SET_UNLOGGED: Final = """
-DO $$
-DECLARE name regclass; has_changed boolean := true;
-BEGIN
-  WHILE has_changed LOOP
-    has_changed := false;
-    FOR name IN
-      SELECT t.oid FROM pg_class t
-      WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relpersistence = 'p'
-        AND NOT EXISTS (SELECT FROM pg_constraint k JOIN pg_class source ON source.oid = k.conrelid
-                        WHERE k.confrelid = t.oid AND source.oid <> t.oid AND source.relpersistence = 'p')
-    LOOP
-      EXECUTE format('ALTER TABLE %s SET UNLOGGED', name);
-      has_changed := true;
-    END LOOP;
-  END LOOP;
-END $$
-"""
-
 _TOUCHED: Final = """
 SELECT coalesce(sum(hits), 0)::bigint + coalesce(sum(reads), 0)::bigint
 FROM pg_stat_get_backend_io(pg_backend_pid()) WHERE object = 'relation'
@@ -161,13 +141,13 @@ def table(growth: Growth) -> str:
     return "\n".join([*lines, ""])
 
 
-async def measure(stack: Stack, turn: Turn) -> Growth:
+async def measure(stack: Stack) -> Growth:
     """Measure on two databases, without and with finished jobs, that no platform process uses.
 
-    Buffers are counted only during `turn`. A long transaction in any database keeps PostgreSQL from pruning
-    the rows of rolled-back rounds, which inflates the counts.
+    No long write transaction may run meanwhile, in any database. It would keep PostgreSQL from pruning the
+    rows of rolled-back rounds, which inflates the counts.
     """
-    async with _open_dataset(stack, 0) as without, _open_dataset(stack, FINISHED) as grown, turn:
+    async with _open_dataset(stack, 0) as without, _open_dataset(stack, FINISHED) as grown:
         return Growth(FINISHED, await buffers(*without), await buffers(*grown))
 
 
@@ -175,14 +155,16 @@ async def measure(stack: Stack, turn: Turn) -> Growth:
 async def _open_dataset(stack: Stack, finished: int) -> AsyncIterator[tuple[Pool, "Dataset"]]:
     name = f"growth_{finished}"
     async with temporary_database(stack, name) as (owner_url, pool):
-        await set_unlogged(owner_url)
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
         dataset = await create_dataset(pool, owner_url, workspace_id)
         if finished:
             # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
             admin_url = database_url(str(stack.database_admin), name)
             no_checks = {"session_replication_role": "replica"}
-            async with await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader:
+            async with (
+                bulk_loading(stack),
+                await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader,
+            ):
                 await add_finished(loader, dataset, finished)
         yield pool, dataset
 
@@ -204,12 +186,6 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
     finally:
         await admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
         await admin.close()
-
-
-async def set_unlogged(owner_url: str) -> None:
-    """Stop writing WAL for a database's tables, which makes filling them faster and does not affect reads."""
-    async with open_connection(owner_url) as owner:
-        await owner.execute(_SET_UNLOGGED)
 
 
 def database_url(url: str, name: str) -> str:

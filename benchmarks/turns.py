@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TypeAlias
 
@@ -20,12 +20,19 @@ class Turns:
         self._lock = asyncio.Lock()
 
     @asynccontextmanager
-    async def take(self, name: str) -> AsyncIterator[None]:
-        """Enter when all parts are set up and no other is measuring. Exit when all have measured."""
+    async def take(
+        self, name: str, alongside: Callable[[], Coroutine[None, None, None]] | None = None
+    ) -> AsyncIterator[None]:
+        """Enter when all parts are set up and no other is measuring. Exit when all have measured.
+
+        `alongside` runs during the turn, which lasts until it has finished.
+        """
         await asyncio.to_thread(os.sync)  # Writing out this part's data later would slow down commits.
         announce(f"Ready: {name}")
         await self._barrier.wait()
-        async with self._lock:
+        async with self._lock, asyncio.TaskGroup() as group:
             announce(f"Measuring: {name}")
+            if alongside is not None:
+                group.create_task(alongside())
             yield
         await self._barrier.wait()

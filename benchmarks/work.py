@@ -86,14 +86,7 @@ class WorkResults:
 
 async def measure(main: Stack, turn: Turn) -> WorkResults:
     """Measure on two more installations, whose processes are forked by the fork server of `main`."""
-    async with AsyncExitStack() as stack:
-        async with asyncio.TaskGroup() as group:
-            opening = [
-                group.create_task(stack.enter_async_context(_open(main, archived)))
-                for archived in (0, ARCHIVED)
-            ]
-        fresh, grown = (task.result() for task in opening)
-        await stack.enter_async_context(turn)
+    async with _open_both(main) as (fresh, grown), turn:
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
         _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
@@ -101,6 +94,21 @@ async def measure(main: Stack, turn: Turn) -> WorkResults:
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, with_archive = map(_medians, zip(*pairs, strict=True))
     return WorkResults(without, with_archive, bare, *percentiles(waits), first_p99, *reads)
+
+
+@asynccontextmanager
+async def _open_both(main: Stack) -> AsyncIterator[list[LoadGenerator]]:
+    """Open and close the platforms without and with an archive concurrently."""
+    stacks = {archived: AsyncExitStack() for archived in (0, ARCHIVED)}
+    try:
+        async with asyncio.TaskGroup() as group:
+            opening = [
+                group.create_task(stack.enter_async_context(_open(main, archived)))
+                for archived, stack in stacks.items()
+            ]
+        yield [task.result() for task in opening]
+    finally:
+        await asyncio.gather(*(stack.aclose() for stack in stacks.values()))
 
 
 @asynccontextmanager
