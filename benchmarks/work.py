@@ -87,10 +87,11 @@ class WorkResults:
 async def measure(main: Stack, turn: Turn) -> WorkResults:
     """Measure on two more installations, whose processes are forked by the fork server of `main`."""
     async with _open_both(main) as (fresh, grown), turn:
-        pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
-        bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
+        # Latency comes first, because autovacuum would clean up after the bulk rounds during it.
         _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
         waits = await grown.waits_ms()
+        pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
+        bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, with_archive = map(_medians, zip(*pairs, strict=True))
     return WorkResults(without, with_archive, bare, *percentiles(waits), first_p99, *reads)

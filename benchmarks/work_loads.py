@@ -4,6 +4,8 @@ import asyncio
 import gc
 import statistics
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
@@ -103,11 +105,12 @@ class LoadGenerator:
     async def round(self, count: int = ITEMS) -> Round:
         """Enqueue and process `count` items, a multiple of `MAX_ITEMS_PER_REQUEST`."""
         items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
-        began = time.perf_counter()
-        ids = [
-            item_id for _ in range(count // MAX_ITEMS_PER_REQUEST) for item_id in await self._enqueue(items)
-        ]
-        enqueued = count / (time.perf_counter() - began)
+        ids: list[UUID] = []
+        with _gc_disabled():
+            began = time.perf_counter()
+            for _ in range(count // MAX_ITEMS_PER_REQUEST):
+                ids += await self._enqueue(items)
+            enqueued = count / (time.perf_counter() - began)
         await self._wait_until_idle()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
         announce(f"{count:,} items: {enqueued:,.0f}/s enqueued, {processed or 0:,.0f}/s processed")
@@ -122,11 +125,8 @@ class LoadGenerator:
             (item_id,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
             return item_id
 
-        gc.disable()  # A full collection pauses this client for 200 ms or more, which would count as latency.
-        try:
+        with _gc_disabled():
             ids = await asyncio.gather(*map(enqueue_one, range(items)))
-        finally:
-            gc.enable()
         await self._wait_until_idle()
         waits: list[float] = await self.pool.fetchval(_WAITS, ids)
         return waits
@@ -162,6 +162,16 @@ class LoadGenerator:
             while item_id := await conn.fetchval(_BARE_CLAIM, self.workspace_id):
                 await conn.execute(_BARE_COMPLETE, self.workspace_id, item_id)
             return BARE_ITEMS / (time.perf_counter() - began)
+
+
+@contextmanager
+def _gc_disabled() -> Iterator[None]:
+    """A full collection pauses this client for 200 ms or more, which would count against the server."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 async def fill_archive(admin: Pool, workspace_id: UUID, items: int) -> None:
