@@ -36,7 +36,7 @@ from benchmarks import (
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
 from benchmarks.report import Bound
-from benchmarks.turns import Turn, Turns
+from benchmarks.turns import Turns, WaitForTurn
 from runlane.cli.platform import PROCESSES, Platform
 from runlane.db.connection import Pool, open_pool
 
@@ -65,10 +65,8 @@ class Session:
         return self._targets
 
 
-async def _idle(session: Session, turn: Turn) -> list[Bound]:
+async def _idle(session: Session, _wait_for_turn: WaitForTurn) -> list[Bound]:
     measured = await idle.measure(session.has_timed_startup)
-    async with turn:  # Only makes the other parts wait for this one.
-        pass
     announce(measured.line())
     session.details["idle"] = asdict(measured)
     return [measured.bound()]
@@ -103,8 +101,8 @@ async def _bus(session: Session) -> list[Bound]:
     return [redaction_cost.bound(), *(await bus.measure(session.platform.stack)).bounds()]
 
 
-async def _work(session: Session, turn: Turn) -> list[Bound]:
-    measured = await work.measure(session.platform.stack, turn)
+async def _work(session: Session, wait_for_turn: WaitForTurn) -> list[Bound]:
+    measured = await work.measure(session.platform.stack, wait_for_turn)
     announce(measured.line())
     return measured.bounds()
 
@@ -115,8 +113,8 @@ async def _growth(session: Session) -> list[Bound]:
     return growth.bounds(table_growth)
 
 
-async def _lists(session: Session, turn: Turn) -> list[Bound]:
-    return [timing.bound() for timing in await lists.measure(session.platform, turn)]
+async def _lists(session: Session, wait_for_turn: WaitForTurn) -> list[Bound]:
+    return [timing.bound() for timing in await lists.measure(session.platform, wait_for_turn)]
 
 
 async def _scaling(session: Session, *, only_run_size: bool = False) -> list[Bound]:
@@ -150,7 +148,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "merges": _merges,
     "large": _large,
 }
-CONCURRENT_PARTS: Final[Mapping[str, Callable[[Session, Turn], Awaitable[list[Bound]]]]] = {
+CONCURRENT_PARTS: Final[Mapping[str, Callable[[Session, WaitForTurn], Awaitable[list[Bound]]]]] = {
     "idle": _idle,
     "work": _work,
     "lists": _lists,
@@ -171,6 +169,18 @@ async def _measure(
         announce(f"Measuring: {name}")
         await record(name, PARTS[name](session))
 
+    async def run_in_turn(name: str, turns: Turns) -> None:
+        async with turns.join(name) as wait_for_turn, asyncio.TaskGroup() as companions:
+
+            async def begin_turn() -> None:
+                await wait_for_turn()
+                if name == "lists" and overlaps_growth:
+                    companions.create_task(run("growth"))
+
+            await record(name, CONCURRENT_PARTS[name](session, begin_turn))
+
+    # Each of these mostly uses one core. Growth times nothing, and the lists compare alternating requests.
+    overlaps_growth = {"growth", "lists"} <= set(options.only)
     settings = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8"}  # For the webhook receivers.
     if set(options.only) <= set(DEFAULT_PARTS):  # The other parts use the default number of slots.
         settings["RUNLANE_WORKER_TOOLSETS"] = f"probe={throughput.SCAN_SLOTS}"
@@ -180,15 +190,10 @@ async def _measure(
     ):
         client = await Client.connect(platform.settings.temporal_address)
         session = Session(platform, pool, client, options, details)
-        sequential = [name for name in options.only if name in PARTS]
-        alongside = {}
-        if "growth" in sequential and "lists" in options.only:
-            # Each uses one core. Growth times nothing, and the lists compare alternating requests.
-            sequential.remove("growth")
-            alongside["lists"] = partial(run, "growth")
-        for name in sequential:
-            await wait_until_drained(pool)
-            await run(name)
+        for name in options.only:
+            if name in PARTS and not (name == "growth" and overlaps_growth):
+                await wait_until_drained(pool)
+                await run(name)
         if concurrent := [name for name in CONCURRENT_PARTS if name in options.only]:
             announce(f"Setting up: {', '.join(concurrent)}")
             # These parts need only the installation's servers.
@@ -196,8 +201,7 @@ async def _measure(
             turns = Turns(len(concurrent))
             async with asyncio.TaskGroup() as group:
                 for name in concurrent:
-                    turn = turns.take(name, alongside.get(name))
-                    group.create_task(record(name, CONCURRENT_PARTS[name](session, turn)))
+                    group.create_task(run_in_turn(name, turns))
                     if name == "idle":
                         await session.has_timed_startup.wait()
         announce("Stopping")

@@ -243,8 +243,14 @@ async def add_finished(pool: Pool, dataset: Dataset, count: int, runs_count: int
 
 
 async def buffers(pool: Pool, dataset: Dataset) -> Mapping[str, int]:
-    """Return the number of buffers accessed, by operation name."""
-    return {name: await count_buffers(pool, call) for name, call in _calls(dataset).items()}
+    """Return the buffers accessed by each operation, with custom or generic plans, whichever is more."""
+    await pool.expire_connections()
+    counts = {}
+    for name, call in _calls(dataset).items():
+        # PostgreSQL may switch to a generic plan at the sixth execution, which is in the second count.
+        early, _, late = [await count_buffers(pool, call) for _ in range(3)]
+        counts[name] = max(early, late)
+    return counts
 
 
 def _calls(dataset: Dataset) -> Mapping[str, Call]:

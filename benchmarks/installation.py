@@ -42,7 +42,7 @@ async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platfo
 async def bulk_loading(stack: Stack) -> AsyncIterator[None]:
     """Make PostgreSQL write less while tables are filled, since the disk is often the bottleneck.
 
-    On exit, the settings are restored and a checkpoint writes out the data, before any measurement.
+    Afterwards, the settings are restored and a checkpoint writes out the data, before any measurement.
     """
     admin = await asyncpg.connect(stack.database_admin)
     try:
@@ -50,7 +50,8 @@ async def bulk_loading(stack: Stack) -> AsyncIterator[None]:
             await admin.execute(f"ALTER SYSTEM SET {name} = '{value}'")
         await admin.execute("SELECT pg_reload_conf()")
         yield
-        await admin.execute("ALTER SYSTEM RESET ALL")
+        for name in _BULK_LOAD_SETTINGS:
+            await admin.execute(f"ALTER SYSTEM RESET {name}")
         await admin.execute("SELECT pg_reload_conf()")
         await admin.execute("CHECKPOINT")
     finally:

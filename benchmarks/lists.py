@@ -18,7 +18,7 @@ import httpx2
 
 from benchmarks.growth import temporary_database
 from benchmarks.report import Bound
-from benchmarks.turns import Turn
+from benchmarks.turns import WaitForTurn
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
 from tests.support.api_harness import open_api
@@ -192,10 +192,11 @@ class _Console:
             raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
 
 
-async def measure(platform: Platform, turn: Turn) -> list[Timing]:
+async def measure(platform: Platform, wait_for_turn: WaitForTurn) -> list[Timing]:
     """Time the first and last page of every list."""
     timings = []
-    async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large, turn:
+    async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
+        await wait_for_turn()
         for path, order in LISTS.items():
             pages = await small.find_pages(path, order), await large.find_pages(path, order)
             for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):

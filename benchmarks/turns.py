@@ -2,37 +2,38 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TypeAlias
 
 from benchmarks.installation import announce
 
-Turn: TypeAlias = AbstractAsyncContextManager[None]
-"""A part enters this when it is set up, and measures inside it."""
+WaitForTurn: TypeAlias = Callable[[], Awaitable[None]]
+"""A part awaits this once, when it is set up. It then has the machine to itself until it returns."""
 
 
 class Turns:
-    """Gives each of a fixed number of concurrent parts the machine to itself, once."""
+    """Lets a fixed number of concurrent parts measure one at a time, once all of them are set up."""
 
     def __init__(self, parts: int) -> None:
         self._barrier = asyncio.Barrier(parts)
         self._lock = asyncio.Lock()
 
     @asynccontextmanager
-    async def take(
-        self, name: str, alongside: Callable[[], Coroutine[None, None, None]] | None = None
-    ) -> AsyncIterator[None]:
-        """Enter when all parts are set up and no other is measuring. Exit when all have measured.
+    async def join(self, name: str) -> AsyncIterator[WaitForTurn]:
+        """Run a part. If it never asks for a turn, the others wait until it has finished."""
+        has_asked = False
 
-        `alongside` runs during the turn, which lasts until it has finished.
-        """
-        await asyncio.to_thread(os.sync)  # Writing out this part's data later would slow down commits.
-        announce(f"Ready: {name}")
-        await self._barrier.wait()
-        async with self._lock, asyncio.TaskGroup() as group:
+        async def wait_for_turn() -> None:
+            nonlocal has_asked
+            has_asked = True
+            await asyncio.to_thread(os.sync)  # Writing out this part's data later would slow down commits.
+            announce(f"Ready: {name}")
+            await self._barrier.wait()
+            await stack.enter_async_context(self._lock)
             announce(f"Measuring: {name}")
-            if alongside is not None:
-                group.create_task(alongside())
-            yield
-        await self._barrier.wait()
+
+        async with AsyncExitStack() as stack:
+            yield wait_for_turn
+        if not has_asked:
+            await self._barrier.wait()

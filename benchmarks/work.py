@@ -16,7 +16,7 @@ from benchmarks import work_kinds
 from benchmarks.installation import bulk_loading
 from benchmarks.latency import open_client, percentiles
 from benchmarks.report import Bound
-from benchmarks.turns import Turn
+from benchmarks.turns import WaitForTurn
 from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round, fill_archive
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import open_pool
@@ -84,14 +84,14 @@ class WorkResults:
         ]
 
 
-async def measure(main: Stack, turn: Turn) -> WorkResults:
+async def measure(main: Stack, wait_for_turn: WaitForTurn) -> WorkResults:
     """Measure on two more installations, whose processes are forked by the fork server of `main`."""
-    async with _open_both(main) as (fresh, grown), turn:
-        # Latency comes first, because autovacuum would clean up after the bulk rounds during it.
-        _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
-        waits = await grown.waits_ms()
+    async with _open_both(main) as (fresh, grown):
+        await wait_for_turn()
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
+        _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
+        waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, with_archive = map(_medians, zip(*pairs, strict=True))
     return WorkResults(without, with_archive, bare, *percentiles(waits), first_p99, *reads)

@@ -183,6 +183,6 @@ async def fill_archive(admin: Pool, workspace_id: UUID, items: int) -> None:
         async with admin.acquire() as conn, conn.transaction():
             await conn.execute("SET LOCAL session_replication_role = replica")  # Skips foreign key checks.
             await conn.execute(_FILL_TABLES[table], workspace_id, id_prefix, items, timeout=TIMEOUT_S)
-        await admin.execute(f"VACUUM ANALYZE {table}", timeout=TIMEOUT_S)
 
     await asyncio.gather(*map(fill, _FILL_TABLES))
+    await asyncio.gather(*(admin.execute(f"VACUUM ANALYZE {t}", timeout=TIMEOUT_S) for t in _FILL_TABLES))

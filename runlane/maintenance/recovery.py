@@ -315,7 +315,7 @@ WHERE j.completed_at IS NULL AND j.dispatch_id IS NOT NULL AND j.status = {IN_PR
 LIMIT $1
 """
 
-# A workflow has many batches, so its shard is looked up in a separate step.
+# Looks up each workflow's shard once, not once per batch.
 _ORPHANED: Final = f"""
 WITH out AS MATERIALIZED (
   SELECT DISTINCT dispatch_id FROM jobs

@@ -146,8 +146,8 @@ def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) ->
         raise Invalid(detail, code="work.cycle", fields={"items": cycle}) from error
 
 
-# Ascending UUIDv7s that share one timestamp. The range of the random half fixes the two variant bits. Calling
-# uuidv7() per row is slower, because a server built without OpenSSL opens the random device on each call.
+# Ascending UUIDv7s that share one timestamp. The random range makes the top two bits 10, the UUID variant.
+# Calling uuidv7() per row is slower, because a server without OpenSSL opens the random device on each call.
 _GENERATE_IDS: Final = f"""
 SELECT ((SELECT left(uuidv7()::text, 19)) || to_hex(random({-(2**63)}, {-(2**62) - 1})))::uuid AS id
 FROM generate_series(1, $1) ORDER BY id

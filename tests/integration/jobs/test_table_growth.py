@@ -30,7 +30,6 @@ async def test_claim_and_sweep_cost_stays_bounded_with_100_000_finished_jobs(
     async with await open_loader(stack, database) as loader:
         await growth.add_finished(loader, dataset, 100_000)
 
-    await pool.expire_connections()  # Reused statements would switch to generic plans halfway.
     grown = growth.Growth(100_000, without, await growth.buffers(pool, dataset))
     assert grown.claim <= growth.MAX_RATIO, grown
     assert grown.sweeps <= growth.MAX_RATIO, grown
@@ -41,7 +40,8 @@ async def test_orphan_sweep_looks_up_the_shard_once_per_workflow(
 ) -> None:
     await growth.create_dataset(pool, database.owner, workspace_id, live=600)
     async with pool.acquire() as conn, conn.transaction():
-        await conn.execute("SET LOCAL enable_memoize = off")  # As chosen when most jobs are finished.
+        # The planner does not use Memoize when most jobs are finished.
+        await conn.execute("SET LOCAL enable_memoize = off")
         scans = "SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables WHERE relname = 'run_shards'"
         before = await conn.fetchval(scans)
 
