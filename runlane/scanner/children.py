@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from io import FileIO
 from typing import Final, Self
@@ -92,16 +92,28 @@ class _ChildPipes:
         caller must close.
         """
         loop = asyncio.get_running_loop()
-        (child_stdin, stdin), (stdout, child_stdout), (stderr, child_stderr) = (os.pipe() for _ in range(3))
         reader = asyncio.StreamReader()
-        stdout_transport, _ = await loop.connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), _open_pipe(stdout, "rb")
-        )
-        stderr_transport, tail = await loop.connect_read_pipe(_StderrBuffer, _open_pipe(stderr, "rb"))
-        # StreamReaderProtocol is used only for its write flow control.
-        stdin_transport, protocol = await loop.connect_write_pipe(
-            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), _open_pipe(stdin, "wb")
-        )
+        # Each pipe is created just before its transport, which closes this end even if connecting fails.
+        with ExitStack() as on_failure:
+            stdout, child_stdout = os.pipe()
+            on_failure.callback(os.close, child_stdout)
+            stdout_transport, _ = await loop.connect_read_pipe(
+                lambda: asyncio.StreamReaderProtocol(reader), _open_pipe(stdout, "rb")
+            )
+            on_failure.callback(stdout_transport.close)
+
+            stderr, child_stderr = os.pipe()
+            on_failure.callback(os.close, child_stderr)
+            stderr_transport, tail = await loop.connect_read_pipe(_StderrBuffer, _open_pipe(stderr, "rb"))
+            on_failure.callback(stderr_transport.close)
+
+            child_stdin, stdin = os.pipe()
+            on_failure.callback(os.close, child_stdin)
+            # StreamReaderProtocol is used only for its write flow control.
+            stdin_transport, protocol = await loop.connect_write_pipe(
+                lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), _open_pipe(stdin, "wb")
+            )
+            on_failure.pop_all()
         writer = asyncio.StreamWriter(stdin_transport, protocol, None, loop)
         pipes = cls(writer, (reader, stdout_transport), (tail, stderr_transport))
         return pipes, (child_stdin, child_stdout, child_stderr)
@@ -314,8 +326,11 @@ class Launcher:
         Raises:
             Unavailable: The child could not be started or the launcher crashed. A retry may succeed.
         """
-        connection = await self._ensure_connected()
-        return await connection.launch(spec)
+        try:
+            connection = await self._ensure_connected()
+            return await connection.launch(spec)
+        except OSError as error:  # For example, the worker has run out of file descriptors.
+            raise Unavailable(f"The child process could not be started: {error}") from error
 
     async def launch_with_retries(self, spec: ChildSpec) -> ChildProcess:
         for _ in range(_START_ATTEMPTS - 1):
@@ -442,6 +457,8 @@ class _Connection:
         self._children[child_id] = child
         self._starting[child_id] = started
         self.send(_build_request(child_id, spec), remote_end)
+        if self.is_lost:  # The launcher died while the pipes were being opened, so no reply will arrive.
+            self._abandon_children()
         try:
             child.pid = await started
         except BaseException:
@@ -505,14 +522,19 @@ class _Connection:
     def _handle_reply(self, reply: dict[str, object]) -> None:
         match reply:
             case {"id": int(child_id), "pid": int(pid)}:
-                if started := self._starting.pop(child_id, None):
+                if started := self._take_pending_start(child_id):
                     started.set_result(pid)
             case {"id": int(child_id), "error": str(error)}:
                 self._children.pop(child_id).set_exited(ExitInfo(None, lost=True))
-                if started := self._starting.pop(child_id, None):
+                if started := self._take_pending_start(child_id):
                     started.set_exception(Unavailable(f"The child process could not be started: {error}"))
             case {"id": int(child_id), "exit": int(code), "wall_exceeded": bool(wall_exceeded)}:
                 self._children.pop(child_id).set_exited(ExitInfo(code, wall_exceeded))
+
+    def _take_pending_start(self, child_id: int) -> asyncio.Future[int] | None:
+        """Return the future that a launch is waiting for, or None if it has ended or was cancelled."""
+        started = self._starting.pop(child_id, None)
+        return None if started is None or started.cancelled() else started
 
     def _disconnect(self) -> None:
         """Close the socket, fail pending launches and kill all children."""
@@ -520,10 +542,12 @@ class _Connection:
         self._loop.remove_writer(self._socket)
         self._socket.close()
         self._flush()
-        for started in self._starting.values():
-            started.set_exception(Unavailable("The launcher process exited unexpectedly."))
-        self._starting.clear()
-        for child in self._children.values():
+        self._abandon_children()
+
+    def _abandon_children(self) -> None:
+        for child_id, child in self._children.items():
+            if started := self._take_pending_start(child_id):
+                started.set_exception(Unavailable("The launcher process exited unexpectedly."))
             if child.pid:
                 kill_group(child.pid)  # Children die with the launcher, but their descendants do not.
             child.set_exited(ExitInfo(None, lost=True))

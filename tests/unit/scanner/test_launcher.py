@@ -1,14 +1,18 @@
 """The launcher: starting, confining and cleaning up child processes."""
 
 import asyncio
+import errno
 import json
 import os
 import signal
 import sys
+import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -20,6 +24,10 @@ from tests.support.descriptors import open_descriptors
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
+
+HANG_TIMEOUT_S = 60
+LAUNCH_ITERATIONS = range(12)
+"""The event loop iterations from the call of `launch` until its request has been sent."""
 
 LEAVE_A_DAEMON = """
 import os, time
@@ -289,6 +297,53 @@ async def test_crashed_launcher_is_replaced_and_its_children_killed(launcher: La
     assert launcher.pid != before
 
 
+async def yield_to_event_loop(iterations: int) -> None:
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+
+
+def kill_unnoticed(launcher: Launcher) -> None:
+    """Kill the launcher process and wait for its end without running the event loop."""
+    pid = launcher.pid
+    assert pid is not None
+    os.kill(pid, signal.SIGKILL)
+    while not is_gone(pid):
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("iterations", LAUNCH_ITERATIONS)
+async def test_launch_is_retried_if_the_launcher_dies_at_any_point(iterations: int) -> None:
+    before = open_descriptors()
+    async with Launcher() as launcher, asyncio.timeout(HANG_TIMEOUT_S):
+        assert launcher.pid is not None
+        os.kill(launcher.pid, signal.SIGSTOP)  # It must not start the child before it is killed.
+        launching = asyncio.create_task(launcher.launch_with_retries(program("true")))
+        await yield_to_event_loop(iterations)
+        kill_unnoticed(launcher)
+
+        async with await launching as child:
+            assert await child.wait() == ExitInfo(0)
+
+    await until(lambda: open_descriptors() <= before)
+
+
+async def test_launcher_crash_is_reported_despite_a_cancelled_launch(launcher: Launcher) -> None:
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        child = await launcher.launch(probe())
+        assert launcher.pid is not None
+        os.kill(launcher.pid, signal.SIGSTOP)
+        launches = [asyncio.create_task(launcher.launch(probe())) for _ in LAUNCH_ITERATIONS]
+        await yield_to_event_loop(100)
+        kill_unnoticed(launcher)
+        for launching in launches:
+            launching.cancel()
+            await asyncio.sleep(0)
+        await asyncio.gather(*launches, return_exceptions=True)
+
+        assert await child.wait() == ExitInfo(None, lost=True)
+        child.close()
+
+
 async def test_child_processes_exit_when_the_worker_is_killed() -> None:
     worker = await asyncio.create_subprocess_exec(
         sys.executable, "-c", WORKER, stdout=asyncio.subprocess.PIPE, start_new_session=True
@@ -314,15 +369,38 @@ async def test_descriptors_do_not_leak(launcher: Launcher) -> None:
     await until(lambda: open_descriptors() <= before)
 
 
-async def test_a_launch_that_is_cancelled_leaves_no_child(launcher: Launcher) -> None:
-    launching = asyncio.create_task(launcher.launch(program("sleep", "600", attempt="unwanted")))
-    await asyncio.sleep(0)
-    launching.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await launching
+@pytest.mark.parametrize("iterations", LAUNCH_ITERATIONS)
+async def test_cancelled_launch_leaves_nothing_behind(launcher: Launcher, iterations: int) -> None:
+    async with await launcher.launch(probe()) as sibling:
+        before = open_descriptors()
+        launching = asyncio.create_task(launcher.launch(program("sleep", "600", attempt="unwanted")))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+            time.sleep(0.05)  # noqa: ASYNC251  # Lets the reply arrive in the iteration after the request.
+        launching.cancel()
+        with suppress(asyncio.CancelledError):
+            (await launching).close()
 
+        await run(launcher, probe())
+        await until(lambda: "unwanted" not in {mark for _, mark in marked_processes()})
+        await until(lambda: open_descriptors() <= before)
+        assert not sibling.has_ended
+
+
+@pytest.mark.parametrize("available_pipes", range(3))
+async def test_launch_without_free_descriptors_can_be_retried(
+    launcher: Launcher, monkeypatch: pytest.MonkeyPatch, available_pipes: int
+) -> None:
     await run(launcher, probe())
-    await until(lambda: "unwanted" not in {mark for _, mark in marked_processes()})
+    before = open_descriptors()
+    pipes = [os.pipe() for _ in range(available_pipes)]
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pipe", Mock(side_effect=[*pipes, OSError(errno.EMFILE, "Too many open files")]))
+        with pytest.raises(Unavailable, match="Too many open files"):
+            await launcher.launch(probe())
+
+    await until(lambda: open_descriptors() <= before)
+    assert (await run(launcher, probe()))[1] == ExitInfo(0)
 
 
 def test_launcher_works_on_uvloop() -> None:
