@@ -54,6 +54,16 @@ E2E_GROUPS = {
 The groups take about equally long. Tests that saturate the CPU are in one group, so that they never overlap.
 """
 FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
+BROWSER_AND_CONTAINER_PATHS = (
+    "tests/integration/console/test_accessibility.py",
+    "tests/integration/console/test_browser.py",
+    "tests/integration/containers/",
+    "tests/integration/lab/test_browser.py",
+)
+"""These tests run in one worker, so that they never overlap.
+
+Container networks add interfaces to the host, and Chromium then aborts requests with ERR_NETWORK_CHANGED.
+"""
 
 
 def pytest_configure() -> None:
@@ -81,13 +91,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
-    """Distributes whole files, but runs at most three end-to-end installations at a time."""
+    """Distributes whole files, and keeps files that would disturb each other in one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
         if path.startswith("tests/e2e/") and path != FAST_E2E_FILE:
             return f"e2e-{E2E_GROUPS.get(Path(path).stem, 'waiting')}"
-        return path
+        return "browsers-and-containers" if path.startswith(BROWSER_AND_CONTAINER_PATHS) else path
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
