@@ -212,6 +212,8 @@ class _PageVisit:
                 await self._settle()
         if self._page.url.startswith("chrome-error:"):
             failure = self._navigation.failure if self._navigation else None
+            if failure and _HOST_ERROR.search(failure):
+                raise ConnectionError(f"The browser could not follow the page's redirect: {failure}")
             raise NoScreenshot(
                 self.proxy_error()
                 or failure

@@ -1,20 +1,25 @@
 """The screenshot probe with each installed browser. Most tests share one batch."""
 
 import asyncio
+import re
 import shutil
 import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import brotli
 import orjson
 import psutil
 import pytest
+from playwright.async_api import Error as BrowserError
 
 from runlane.core.errors import Unavailable
+from runlane.probes import screenshot
+from runlane.probes.job import parse_job
 from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
@@ -24,6 +29,7 @@ from runlane.scanner.programs import ProgramHost
 from runlane.scanner.tool_detection import find_program
 from runlane.tools import TOOLS
 from runlane.tools.adapters.chromium import PROGRAM
+from runlane.tools.browser import PATH_VARIABLE
 from runlane.tools.records import ScreenshotRecord, parse_screenshot_record
 from runlane.tools.urls import parse_url
 from tests.support.scanner.probe_servers import (
@@ -215,6 +221,25 @@ def test_browser_makes_no_background_connections(scan: Scan) -> None:
 def test_batch_starts_one_browser_and_removes_its_files(scan: Scan, host: ProgramHost) -> None:
     assert (scan.folder / "starts").read_text() == "started\n"
     assert list(host.folder.iterdir()) == []
+
+
+@pytest.mark.parametrize("path", ["/loop", "/script"])
+async def test_error_of_the_host_fails_the_attempt(
+    host: ProgramHost, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A redirect loop stands in for ERR_NETWORK_CHANGED, which cannot be provoked at a chosen moment."""
+    monkeypatch.setattr(screenshot, "_HOST_ERROR", re.compile("ERR_TOO_MANY_REDIRECTS"))
+    monkeypatch.setenv(PATH_VARIABLE, host.paths[PROGRAM.name])
+    pages = {**ODD_PAGES, "/script": page("<script>location = '/loop'</script>")}
+    async with AsyncExitStack() as stack:
+        site = await stack.enter_async_context(serve_http(lambda r: pages.get(r.target, page(CONTENT))))
+        browser = screenshot.SharedBrowser()
+        stack.push_async_callback(browser.close)
+        target = {"host": "127.0.0.1", "url": f"http://127.0.0.1:{site.port}{path}"}
+        line = orjson.loads(orjson.dumps({"target": target, "options": {"allow": LOOPBACK, "page_s": 60}}))
+
+        with pytest.raises((BrowserError, ConnectionError), match="ERR_TOO_MANY_REDIRECTS"):
+            await browser.run_job(parse_job("a", line, 180), AsyncMock())
 
 
 async def test_cancelled_batch_leaves_no_process(host: ProgramHost) -> None:
