@@ -183,7 +183,7 @@ class ProbeBatch(ToolBatch):
         child = await self._launcher.wait_for_idle(self._reuse_key, timeout_s) if self._is_reusable else None
         if child is None:
             return await self._launcher.launch_with_retries(spec)
-        child.stdin.write(encode_mark(spec.attempt))
+        child.write(encode_mark(spec.attempt))
         return child
 
     def _cancel_job(self, job_id: str) -> None:
@@ -217,14 +217,13 @@ class ProbeBatch(ToolBatch):
         self._tracker.start_child(self._last_output_at, self._argv.build)
         if self._is_stopped:
             return None
-        # Do not await the write: a child that ignores stdin must not block us from reading its output.
-        child.stdin.write(encode_jobs(self._tracker.open_jobs(), self._spec.options))
+        child.write(encode_jobs(self._tracker.open_jobs(), self._spec.options))
         try:
             with call_periodically(self._check_timeouts):
                 async for line in child.lines():
                     self._handle_line(line)
                     if self._tracker.is_done and self._waits_for_exit:
-                        child.stdin.close()
+                        child.close_stdin()
                     elif self._tracker.is_done:
                         return None  # The caller kills or keeps the child.
                 return await child.wait()
@@ -270,7 +269,7 @@ class ProbeBatch(ToolBatch):
         if self._tracker.is_done:
             self._kill()
         elif self._child is not None:
-            self._child.stdin.write(encode_cancel(job_id))
+            self._child.write(encode_cancel(job_id))
 
     def _kill(self) -> None:
         self._is_reusable = False

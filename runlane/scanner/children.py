@@ -229,7 +229,6 @@ class ChildProcess:
         self._output = LineSplitter(spec.output_cap_bytes, spec.max_line_bytes)
         self.truncated = False
         """Whether the child was killed for exceeding the output or line length limit."""
-        self.stdin = pipes.stdin
 
     @property
     def stderr_tail(self) -> bytes:
@@ -244,6 +243,18 @@ class ChildProcess:
     @property
     def has_ended(self) -> bool:
         return self._ended.done()
+
+    def write(self, data: bytes) -> None:
+        """Queue data for the child's stdin. Does nothing if the child has closed it or has exited.
+
+        This never waits, so a child that ignores its input cannot keep the caller from reading its output.
+        """
+        if not self._pipes.stdin.is_closing():  # uvloop would raise RuntimeError.
+            self._pipes.stdin.write(data)
+
+    def close_stdin(self) -> None:
+        """Close the child's stdin once the queued data has been written."""
+        self._pipes.stdin.close()
 
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield stdout lines without newlines until the child exits or exceeds its output limit."""

@@ -189,9 +189,8 @@ class ProcessExecution:
         self._last_output_at = self._loop.time()
         if self._is_killed:
             child.kill()
-        # Do not await the write: a child that ignores stdin must not block us from reading its output.
-        child.stdin.write(command.stdin)
-        child.stdin.close()
+        child.write(command.stdin)
+        child.close_stdin()
         with call_periodically(self._check):
             async for line in child.lines():
                 on_line(line)

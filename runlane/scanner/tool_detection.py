@@ -113,7 +113,7 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
     )
     try:
         async with asyncio.timeout(VERSION_TIMEOUT_S + 5), await launcher.launch(spec) as child:
-            child.stdin.close()
+            child.close_stdin()
             lines = [line async for line in child.lines()]
             await child.wait()
     except TimeoutError as error:
@@ -145,7 +145,7 @@ async def _run_self_test(program: Program, path: str, launcher: Launcher, work_d
             limits=ResourceLimits(address_space_bytes=None),
         )
         async with await launcher.launch_with_retries(spec) as child:
-            child.stdin.close()
+            child.close_stdin()
             info = await child.wait()
         if info.code == 0 and (folder / (command.output or "")).exists():
             return

@@ -71,8 +71,8 @@ async def run_probe(launcher: Launcher, tool: str, targets: Sequence[Json], opti
         for number, target in enumerate(targets)
     ]
     async with await launcher.launch(ChildSpec(f"test/{uuid4()}", timeout_s=600, probe=tool)) as child:
-        child.stdin.write("\n".join(lines).encode() + b"\n")
-        child.stdin.close()
+        child.write("\n".join(lines).encode() + b"\n")
+        child.close_stdin()
         output = [line async for line in child.lines()]
         assert (await child.wait()).code == 0, child.stderr_tail.decode()
     results = [Result() for _ in targets]

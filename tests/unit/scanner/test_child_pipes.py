@@ -9,7 +9,9 @@ import pytest
 import uvloop
 
 from runlane.scanner import children
+from runlane.scanner.children import ChildSpec, ExitInfo, Launcher
 from tests.support.descriptors import open_descriptors
+from tests.support.waiting import WAIT_S
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
@@ -41,3 +43,19 @@ def test_pipes_are_closed_exactly_once(
         assert runner.run(find_leaks()) == set()
 
     assert errors == []
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_input_for_a_child_that_has_exited_is_ignored(
+    new_loop: Callable[[], asyncio.AbstractEventLoop],
+) -> None:
+    async def write_after_exit() -> ExitInfo:
+        spec = ChildSpec(attempt="test/exited", timeout_s=WAIT_S, argv=["true"])
+        async with Launcher() as launcher, await launcher.launch(spec) as child:
+            await child.wait()
+            child.write(b"too late\n")
+            child.close_stdin()
+            return await child.wait()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(write_after_exit()) == ExitInfo(0)

@@ -95,8 +95,8 @@ async def run(
     launcher: Launcher, spec: ChildSpec, data: bytes = b""
 ) -> tuple[list[bytes], ExitInfo, ChildProcess]:
     async with await launcher.launch(spec) as child:
-        child.stdin.write(data)
-        child.stdin.close()
+        child.write(data)
+        child.close_stdin()
         lines = await read_output(child)
         return lines, await child.wait(), child
 
@@ -254,7 +254,7 @@ async def test_daemonized_descendant_is_killed_when_child_exits(launcher: Launch
     ):
         output = child.lines()
         daemon = next(int(line) for line in [await anext(output), await anext(output)] if line != b"left")
-        child.stdin.write(b"go\n")
+        child.write(b"go\n")
         await child.wait()
 
         await until(lambda: is_gone(daemon))
