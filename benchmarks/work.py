@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 
 from benchmarks import work_kinds
 from benchmarks.installation import bulk_loading
-from benchmarks.latency import open_client, percentiles
+from benchmarks.latency import percentiles
 from benchmarks.report import Bound
 from benchmarks.turns import WaitForTurn
-from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round, fill_archive
+from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round, fill_archive, open_session
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import open_pool
 from runlane.embedded.supervisor import Stack
@@ -122,7 +122,7 @@ async def _open(main: Stack, archived: int) -> AsyncIterator[LoadGenerator]:
         open_platform(options, env) as platform,
         await open_pool(platform.settings.database_system_url, size=1, name="bench") as pool,
         await open_pool(_admin_url(platform), size=2, name="bench") as admin,
-        open_client(platform) as http,
+        open_session(platform) as http,
     ):
         loads = LoadGenerator(http, pool, platform.workspace_id)
         await loads.round(WARM_UP_ITEMS)

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-import httpx2
+import aiohttp
 
 from benchmarks.cost import is_drained
 from benchmarks.installation import announce
 from benchmarks.work_kinds import NOOP
+from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
@@ -98,7 +99,7 @@ class Round:
 class LoadGenerator:
     """A load generator for one platform."""
 
-    http: httpx2.AsyncClient
+    http: aiohttp.ClientSession
     pool: Pool
     workspace_id: UUID
 
@@ -138,11 +139,14 @@ class LoadGenerator:
         return [statistics.median([await self._read_ms(path) for _ in range(_READS)]) for path in paths]
 
     async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
-        response = await self.http.post("/v1/work-items", json={"items": items})
-        return [UUID(item["id"]) for item in response.raise_for_status().json()["items"]]
+        async with self.http.post("/v1/work-items", json={"items": items}) as response:
+            return [UUID(item["id"]) for item in (await response.json())["items"]]
 
     async def _read_ms(self, path: str) -> float:
-        return 1000 * (await self.http.get(path)).raise_for_status().elapsed.total_seconds()
+        began = time.perf_counter()
+        async with self.http.get(path) as response:
+            await response.read()
+        return 1000 * (time.perf_counter() - began)
 
     async def _wait_until_idle(self) -> None:
         """Wait until all items are done and the lanes have consumed their events."""
@@ -162,6 +166,21 @@ class LoadGenerator:
             while item_id := await conn.fetchval(_BARE_CLAIM, self.workspace_id):
                 await conn.execute(_BARE_COMPLETE, self.workspace_id, item_id)
             return BARE_ITEMS / (time.perf_counter() - began)
+
+
+def open_session(platform: Platform) -> aiohttp.ClientSession:
+    """Create an API client that takes little CPU time from the servers, which share its machine.
+
+    Its timeout is long, so that a slow response is measured instead of ending the benchmark.
+    """
+    return aiohttp.ClientSession(
+        platform.profile.api_url,
+        headers={"Authorization": f"Bearer {platform.profile.api_key}"},
+        # The API closes idle connections after five seconds, which could race with a request.
+        connector=aiohttp.TCPConnector(keepalive_timeout=2),
+        timeout=aiohttp.ClientTimeout(TIMEOUT_S),
+        raise_for_status=True,
+    )
 
 
 @contextmanager
