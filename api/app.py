@@ -50,6 +50,7 @@ from runlane.telemetry.process import open_telemetry
 
 _ROUTERS: Final = (
     worker,
+    work_items,
     health,
     streaming,
     targets,
@@ -75,7 +76,6 @@ _ROUTERS: Final = (
     statistics,
     events,
     workers,
-    work_items,
     metrics_router,
 )
 """Routes match in order: the busiest come first, and `/events/stream` precedes `/events/{sequence}`."""

@@ -69,8 +69,8 @@ async def enqueue_work_items(
         results = await enqueue.enqueue_with_audit(
             conn, access.workspace_id, items, access.audit_context(body.reason)
         )
-        result = EnqueuedItems.model_validate({"items": results})
-        return StoredResponse(201, result.model_dump(mode="json"))
+        enqueued = [{"id": str(item.id), "status": item.status, "is_new": item.is_new} for item in results]
+        return StoredResponse(201, {"items": enqueued})
 
     result = await idempotency.run_once(
         conn, idempotent_request(access, "POST /v1/work-items", key, body), create

@@ -8,6 +8,7 @@ anything about it. The one that gets the lock second sees the changes of the fir
 Ids are generated in topological order, so locking by id always locks a dependency before its dependents.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -162,31 +163,36 @@ SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[
 """
 
 # All items share one timestamp, so they are claimed in batch order. They are inserted in key order, so two
-# batches with the same keys cannot deadlock.
-_INSERT_ITEMS: Final = f"""
-INSERT INTO work_items
-  (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
-SELECT $1, i.id, i.kind, i.lane,
-  CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
-  i.priority, i.key, i.body_hash, i.source, i.open_deps,
-  coalesce(i.run_after, clock.at + i.delay)
-FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
-            $10::timestamptz[], $11::interval[])
-  AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
-  (SELECT clock_timestamp() AS at) AS clock
-ORDER BY i.key, i.id
-"""
-
-# This clause costs a lock and a WAL record per row, so batches without keys do not use it.
-_INSERT_KEYED_ITEMS: Final = (
-    f"{_INSERT_ITEMS} ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING"
+# batches with the same keys cannot deadlock. The statement returns the number of items inserted.
+_INSERT_TEMPLATE: Final = f"""
+WITH inserted AS (
+  INSERT INTO work_items
+    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
+  SELECT $1, i.id, i.kind, i.lane,
+    CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
+    i.priority, i.key, i.body_hash, i.source, coalesce(i.open_deps, 0),
+    coalesce(i.run_after, clock.at + i.delay, clock.at)
+  FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
+              $10::timestamptz[], $11::interval[])
+    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
+    (SELECT clock_timestamp() AS at) AS clock
+  ORDER BY i.key, i.id
+  {{on_conflict}}
+  RETURNING open_deps
+), details AS (
+  INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
+  SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
+  FROM unnest($2::uuid[], $12::text[], $13::text[]) AS d (id, payload, provenance)
+  WHERE (SELECT count(*) FROM inserted) = cardinality($2)
 )
-
-_INSERT_DETAILS: Final = """
-INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
-SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
-FROM unnest($2::uuid[], $3::text[], $4::text[]) AS d (id, payload, provenance)
+SELECT count(*), CASE WHEN min(open_deps) = 0 THEN pg_notify('{names.WORK_CHANNEL}', '') END FROM inserted
 """
+
+# The clause costs a lock and a WAL record per row, so batches without keys do not use it.
+_INSERT_ITEMS: Final = _INSERT_TEMPLATE.format(on_conflict="")
+_INSERT_KEYED_ITEMS: Final = _INSERT_TEMPLATE.format(
+    on_conflict="ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING"
+)
 
 _INSERT_EDGES: Final = """
 INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
@@ -200,20 +206,6 @@ NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
 
 class _KeyConflict(Exception):
     """A concurrent transaction inserted a work item with one of the idempotency keys being enqueued."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Row:
-    """An item to insert. `dependencies` maps each dependency's id to whether it is done."""
-
-    id: UUID
-    item: NewItem
-    body_hash: bytes | None
-    dependencies: dict[UUID, bool]
-
-    @property
-    def open_deps(self) -> int:
-        return sum(not is_done for is_done in self.dependencies.values())
 
 
 async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[EnqueueResult]:
@@ -260,12 +252,19 @@ async def _find_existing(conn: Connection, workspace_id: UUID, plan: EnqueuePlan
 async def _write(
     conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
 ) -> list[EnqueueResult]:
-    rows = await _make_rows(conn, workspace_id, plan, existing)
-    await _insert(conn, workspace_id, list(rows.values()))
+    """Store the items of a batch that are not in `existing`, and return the results of all its items."""
     results = dict(existing)
-    for index, row in rows.items():
-        status = WorkStatus.PENDING if row.open_deps else WorkStatus.RUNNABLE
-        results[index] = EnqueueResult(row.id, status, is_new=True)
+    if new := [index for index in plan.order if index not in existing]:
+        generated = await query.fetch_values(conn, _GENERATE_IDS, len(new))
+        new_ids = dict(zip(new, generated, strict=True))
+        edges = await _resolve_edges(conn, workspace_id, plan, new_ids, existing)
+        open_deps = Counter(item_id for item_id, _, is_done in edges if not is_done)
+        await _insert_items(conn, workspace_id, plan, new_ids, open_deps)
+        if edges:
+            await conn.execute(_INSERT_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
+        for index, item_id in new_ids.items():
+            status = WorkStatus.PENDING if item_id in open_deps else WorkStatus.RUNNABLE
+            results[index] = EnqueueResult(item_id, status, is_new=True)
     return [
         results[first]
         if first == index
@@ -274,31 +273,28 @@ async def _write(
     ]
 
 
-async def _make_rows(
-    conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
-) -> dict[int, _Row]:
-    """Build the database rows for those work items in a batch that are not stored yet.
+async def _resolve_edges(
+    conn: Connection,
+    workspace_id: UUID,
+    plan: EnqueuePlan,
+    new_ids: Mapping[int, UUID],
+    existing: Mapping[int, EnqueueResult],
+) -> list[tuple[UUID, UUID, bool]]:
+    """Lock the stored items that the new ones depend on.
 
-    The result maps each item's index in the batch to its row. This also generates the items' ids and locks
-    the stored items that they depend on.
+    Returns:
+        `(item id, dependency id, whether the dependency is done)` for each dependency of each new item.
     """
-    new = [index for index in plan.order if index not in existing]
-    if not new:
-        return {}
-    generated = await conn.fetch(_GENERATE_IDS, len(new))
-    ids = {index: row["id"] for index, row in zip(new, generated, strict=True)}
-    ids |= {index: result.id for index, result in existing.items()}
-    after = {index: [plan.resolve(dep, ids) for dep in plan.items[index].after] for index in new}
-    is_done = dict.fromkeys((ids[index] for index in new), False)
-    is_done |= await _lock_dependencies(
-        conn, workspace_id, {dep for deps in after.values() for dep in deps} - is_done.keys()
+    ids = {**new_ids, **{index: result.id for index, result in existing.items()}}
+    # Two indexes with the same idempotency key are one dependency.
+    edges = dict.fromkeys(
+        (item_id, plan.resolve(dep, ids))
+        for index, item_id in new_ids.items()
+        for dep in plan.items[index].after
     )
-    return {
-        index: _Row(
-            ids[index], plan.items[index], plan.hashes.get(index), {dep: is_done[dep] for dep in after[index]}
-        )
-        for index in new
-    }
+    stored = {dep for _, dep in edges}.difference(new_ids.values())
+    is_done = await _lock_dependencies(conn, workspace_id, stored)
+    return [(item_id, dep, is_done.get(dep, False)) for item_id, dep in edges]
 
 
 async def _lock_dependencies(conn: Connection, workspace_id: UUID, dep_ids: set[UUID]) -> dict[UUID, bool]:
@@ -312,31 +308,43 @@ async def _lock_dependencies(conn: Connection, workspace_id: UUID, dep_ids: set[
     return {row["id"]: row["status"] == WorkStatus.DONE for row in rows}
 
 
-async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) -> None:
-    if not rows:
-        return
-    ids = [row.id for row in rows]
-    items = [row.item for row in rows]
+async def _insert_items(
+    conn: Connection,
+    workspace_id: UUID,
+    plan: EnqueuePlan,
+    new_ids: Mapping[int, UUID],
+    open_deps: Mapping[UUID, int],
+) -> None:
+    """Insert items with their payloads, and wake the workers if any of them is runnable."""
+    ids, items = list(new_ids.values()), [plan.items[index] for index in new_ids]
     provenances = [
         text
         for provenance, same in groupby(item.provenance for item in items)
         for text in repeat(encode_provenance(provenance), len(list(same)))
     ]
-    statement = _INSERT_ITEMS if all(item.key is None for item in items) else _INSERT_KEYED_ITEMS
-    inserted = await query.execute(
-        conn, statement, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
-        [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],
-        [i.source for i in items], [row.open_deps for row in rows], [i.run_after for i in items],
-        [i.delay for i in items],
-    )  # fmt: skip
-    if inserted < len(rows):
+    keys = [item.key for item in items]
+    optional_columns: list[Sequence[object]] = [
+        keys,
+        [plan.hashes.get(index) for index in new_ids],
+        [item.source for item in items],
+        [open_deps.get(item_id) for item_id in ids],
+        [item.run_after for item in items],
+        [item.delay for item in items],
+    ]
+    inserted = await conn.fetchval(
+        _INSERT_KEYED_ITEMS if any(keys) else _INSERT_ITEMS,
+        workspace_id,
+        ids,
+        [item.kind for item in items],
+        [item.lane for item in items],
+        [item.priority for item in items],
+        # Encoding an array costs time for each element, and `unnest` pads an empty one with nulls.
+        *(column if any(column) else [] for column in optional_columns),
+        [item.payload for item in items],
+        provenances,
+    )
+    if inserted < len(items):
         raise _KeyConflict
-    await conn.execute(_INSERT_DETAILS, workspace_id, ids, [i.payload for i in items], provenances)
-    edges = [(row.id, dep, is_done) for row in rows for dep, is_done in row.dependencies.items()]
-    if edges:
-        await conn.execute(_INSERT_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
-    if any(not row.open_deps for row in rows):
-        await conn.execute(NOTIFY_WORKERS)
 
 
 async def enqueue_with_audit(

@@ -12,8 +12,8 @@ from itertools import islice
 from typing import Final
 
 from pydantic import BaseModel, ValidationError
-from sqlalchemy import Text, select
-from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy import Text, any_, bindparam, select
+from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
@@ -31,6 +31,10 @@ BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
 _BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
 _ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 _parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
+
+# Built once, because every enqueue request reads the kinds.
+_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text))
+_SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("names", type_=ARRAY(Text))))
 
 
 async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
@@ -51,11 +55,11 @@ async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> 
 
     `names` limits which application-defined kinds are loaded. The built-in kinds are always included.
     """
-    statement = select(work_kinds.c.spec.cast(Text))
-    if names is not None:
-        statement = statement.where(query.any_of(work_kinds.c.name, list(names)))
-    specs = map(_parse_spec, await query.fetch_values(conn, statement))
-    return {**{spec.name: spec for spec in specs}, **_BUILT_IN}
+    if names is None:
+        texts = await query.fetch_values(conn, _ALL_SPECS)
+    else:
+        texts = await query.fetch_values(conn, _SPECS_BY_NAME, names=list(names))
+    return {**{spec.name: spec for spec in map(_parse_spec, texts)}, **_BUILT_IN}
 
 
 def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:

@@ -285,6 +285,20 @@ async def test_large_batch_uses_few_statements(queue: QueueHarness) -> None:
     assert sum(entry.status is WorkStatus.RUNNABLE for entry in enqueued) == 300
 
 
+async def test_workers_are_not_notified_of_pending_items(queue: QueueHarness) -> None:
+    (first,) = await queue.add(item())
+    woken: list[str] = []
+
+    async with queue.pool.acquire() as listener:
+        await listener.add_listener(names.WORK_CHANNEL, lambda *args: woken.append(args[3]))
+        await queue.add(item(after=(first,)))
+        await listener.execute("SELECT pg_notify($1, 'last')", names.WORK_CHANNEL)
+        await until(lambda: "last" in woken)
+        await listener.reset(timeout=10)
+
+    assert woken == ["last"]
+
+
 async def test_workers_are_notified_when_an_item_becomes_runnable(queue: QueueHarness) -> None:
     woken: list[str] = []
 
