@@ -21,7 +21,8 @@ MAX_EVENTS: Final = 7_000
 MAX_LENGTH: Final = 12_000_000
 """Bytes of encoded events."""
 
-MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
+MAX_PUBLISH_WAIT: Final = timedelta(seconds=1)
+"""Longer than a busy relay takes to publish a full batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +54,8 @@ class PublishCache:
     def publishing(self) -> Iterator[None]:
         """Make this process's event consumers wait while the `with` block publishes a batch of events.
 
-        They can then read the whole batch at once. They wait in `wait_until_settled`, for at most
-        `MAX_PUBLISH_WAIT`.
+        They can then take the whole batch from the cache, instead of reading its first part from Redis. They
+        wait in `wait_until_settled`, for at most `MAX_PUBLISH_WAIT`.
         """
         self._is_settled.clear()
         try:

@@ -113,6 +113,7 @@ class LaneConsumer(ABC):
         self._redriver = Redriver(sink, conn, self._reader, FailureTracker(redis, sink.lane, "redrives"))
         self._sink_call = SinkCall()
         self._is_idle = False
+        self._is_behind = False  # Whether published events were left over after the latest batch.
         self._isolate_until = 0  # Events up to this sequence number are handled one at a time.
         self._needs_recovery = True  # Set on start, after a failure and after another instance held the lock.
         self._max_sequence = 0  # The highest sequence number known to have been assigned.
@@ -138,7 +139,8 @@ class LaneConsumer(ABC):
             try:
                 if self._is_idle:
                     await self._reader.wait(IDLE_WAIT)
-                await self._cache.wait_until_settled()
+                if not self._is_behind:  # Otherwise a busy relay would keep the lane from catching up.
+                    await self._cache.wait_until_settled()
                 is_active = await self.run_once()
             except Exception as error:
                 await self._record_error(error)
@@ -156,7 +158,7 @@ class LaneConsumer(ABC):
 
         Returns False, without handling anything, if this consumer is paused or is running in another process.
         """
-        self._sink_call, self._is_idle = SinkCall(), False
+        self._sink_call, self._is_idle, self._is_behind = SinkCall(), False, False
         try:
             async with self._conn.transaction():
                 position = await checkpoints.lock_lane(self._conn, self._lane)
@@ -176,6 +178,8 @@ class LaneConsumer(ABC):
         except asyncio.CancelledError:
             await self._failures.clear_in_flight()
             raise
+        consumed = len(done.cached.events if done.cached else done.messages)
+        self._is_behind = position.read_seq + consumed < position.published_seq
         if done.cached:
             await self._skip(done.cached)
         await self._reader.acknowledge([message.entry.id for message in done.messages if message.entry])

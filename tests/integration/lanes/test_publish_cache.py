@@ -276,3 +276,23 @@ async def test_lane_reads_evicted_events_from_the_stream(
 
     assert bus.handled_ids() == [event.id for event in events]
     assert (await get_group(redis))["consumers"] == 1
+
+
+async def test_lane_waits_for_the_relay_only_after_catching_up(
+    bus: Harness, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stop, waited_at = asyncio.Event(), []
+
+    async def record_wait() -> None:
+        waited_at.append(await checkpoint(bus.pool))
+        stop.set()
+
+    monkeypatch.setattr(base, "CACHED_BATCH_SIZE", 10)
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=1))
+    monkeypatch.setattr(bus.cache, "wait_until_settled", record_wait)
+    await bus.publish([cancelled(workspace_id) for _ in range(40)])
+    await bus.lane.run_once()
+
+    await bus.lane.run(stop)
+
+    assert waited_at == [40]
