@@ -47,12 +47,21 @@ Orders: TypeAlias = Mapping[str, tuple[SortKey, ...]]
 
 
 async def fetch_page(
-    conn: Connection, statement: Statement, orders: Orders, request: PageRequest, row_type: type[RowT]
+    conn: Connection,
+    statement: Statement,
+    orders: Orders,
+    request: PageRequest,
+    row_type: type[RowT],
+    *,
+    fixed_keys: int = 0,
 ) -> Page[RowT]:
     """Fetch one page of a query's rows, using keyset pagination.
 
     `orders` maps the name of each allowed sort order to its columns, and `request.sort` selects one by name.
     If `request.sort` is None, the rows are sorted by the first entry of `orders`, in descending order.
+
+    `fixed_keys` is the number of leading sort keys that `statement` restricts to a single value. They are not
+    compared with the cursor, because PostgreSQL would then read the index from that value's first row.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.
@@ -64,7 +73,8 @@ async def fetch_page(
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
     descending = sort.startswith("-")
     if request.after is not None:
-        key, position = tuple_(*columns), tuple_(*_read_cursor(request.after, sort, columns))
+        values = _read_cursor(request.after, sort, columns)
+        key, position = tuple_(*columns[fixed_keys:]), tuple_(*values[fixed_keys:])
         statement = statement.where(key < position if descending else key > position)
     statement = statement.order_by(*(c.desc() if descending else c.asc() for c in columns))
     labeled = [column.label(f"_key{number}") for number, column in enumerate(columns)]

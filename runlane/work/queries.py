@@ -204,8 +204,9 @@ async def list_items(
     if (until := filters.until) is not None:
         conditions += [item.created_at < until, item.id < _min_uuid7(until + timedelta(seconds=1))]
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
-    orders = _ORDERS if selector.status is None else _STATUS_ORDERS
-    return await fetch_page(conn, statement, orders, request, WorkItemRow)
+    if selector.status is None:
+        return await fetch_page(conn, statement, _ORDERS, request, WorkItemRow)
+    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItemRow, fixed_keys=1)
 
 
 async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkItemDetailRow:

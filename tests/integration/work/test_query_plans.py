@@ -7,6 +7,7 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
+from benchmarks.growth import count_buffers
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
 from runlane.embedded.supervisor import Stack
@@ -285,3 +286,21 @@ _READS = """
 SELECT sum(coalesce(seq_tup_read, 0) + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables
 WHERE relname LIKE 'work%'
 """
+
+
+@pytest.mark.parametrize("sort", ["created_at", "-created_at"])
+async def test_late_page_of_one_status_costs_no_more_than_the_first(
+    pool: Pool, crowded: UUID, sort: str
+) -> None:
+    done = work_queries.ItemFilter(ItemSelector(status=WorkStatus.DONE))
+
+    async def count_page(after: str | None) -> int:
+        page = PageRequest(10, after, sort)
+        return await count_buffers(pool, lambda conn: work_queries.list_items(conn, crowded, done, page))
+
+    async with pool.acquire() as conn:
+        most = await work_queries.list_items(conn, crowded, done, PageRequest(DONE - 500, sort=sort))
+        rest = await work_queries.list_items(conn, crowded, done, PageRequest(DONE, most.next, sort))
+
+    assert len({item.id for item in (*most.items, *rest.items)}) == len(most.items) + len(rest.items) == DONE
+    assert await count_page(most.next) < 1.5 * await count_page(None)
