@@ -12,7 +12,6 @@ from uuid import UUID, uuid4
 
 import asyncpg
 
-from benchmarks.installation import bulk_loading
 from benchmarks.report import Bound
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
@@ -40,6 +39,27 @@ _START: Final = UUID(int=0)
 _PAGE: Final = 1_000
 
 Call = Callable[[Connection], Awaitable[object]]
+
+# Unlogged tables fill faster and are read in the same way. A table can become unlogged only after those that
+# refer to it, so this repeats until nothing changes.
+SET_UNLOGGED: Final = """
+DO $$
+DECLARE name regclass; has_changed boolean := true;
+BEGIN
+  WHILE has_changed LOOP
+    has_changed := false;
+    FOR name IN
+      SELECT t.oid FROM pg_class t
+      WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relpersistence = 'p'
+        AND NOT EXISTS (SELECT FROM pg_constraint k JOIN pg_class source ON source.oid = k.conrelid
+                        WHERE k.confrelid = t.oid AND source.oid <> t.oid AND source.relpersistence = 'p')
+    LOOP
+      EXECUTE format('ALTER TABLE %s SET UNLOGGED', name);
+      has_changed := true;
+    END LOOP;
+  END LOOP;
+END $$
+"""
 
 _RUN: Final = """
 INSERT INTO job_histories (workspace_id, name, definition, status, created_at, closed_at)
@@ -155,16 +175,14 @@ async def measure(stack: Stack) -> Growth:
 async def _open_dataset(stack: Stack, finished: int) -> AsyncIterator[tuple[Pool, "Dataset"]]:
     name = f"growth_{finished}"
     async with temporary_database(stack, name) as (owner_url, pool):
-        workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
-        dataset = await create_dataset(pool, owner_url, workspace_id)
-        if finished:
-            # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
-            admin_url = database_url(str(stack.database_admin), name)
-            no_checks = {"session_replication_role": "replica"}
-            async with (
-                bulk_loading(stack),
-                await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader,
-            ):
+        # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
+        admin_url = database_url(str(stack.database_admin), name)
+        no_checks = {"session_replication_role": "replica"}
+        async with await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader:
+            await loader.execute(SET_UNLOGGED)
+            workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
+            dataset = await create_dataset(pool, owner_url, workspace_id)
+            if finished:
                 await add_finished(loader, dataset, finished)
         yield pool, dataset
 

@@ -15,16 +15,14 @@ from typing import Final
 
 import psutil
 
+from benchmarks.installation import describe_servers
 from benchmarks.report import Bound
 from runlane.core.processes import python_argv
-from runlane.embedded.selection import read_records
 
 LIMIT_MIB: Final = 900
 SETTLE_S: Final = 10.0
 MEBIBYTE: Final = 1024 * 1024
 
-_ENVIRONMENT: Final = dict(os.environ)
-"""Copied before other benchmarks select the wheels' servers, so that `runlane up` makes its usual choice."""
 _NOT_FILE_BACKED: Final = re.compile(r"^Pss_(?:Anon|Shmem):\s+(\d+) kB$", re.MULTILINE)
 
 
@@ -61,7 +59,7 @@ async def measure(has_started: asyncio.Event) -> IdleStack:
 
 
 async def _measure_start(state_dir: str, has_started: asyncio.Event) -> IdleStack:
-    env = {**_ENVIRONMENT, "RUNLANE_STATE_DIR": state_dir}
+    env = {**os.environ, "RUNLANE_STATE_DIR": state_dir}
     began = time.monotonic()
     supervisor = await asyncio.create_subprocess_exec(
         *python_argv("runlane.cli", "up"), env=env, stderr=asyncio.subprocess.PIPE
@@ -72,9 +70,8 @@ async def _measure_start(state_dir: str, has_started: asyncio.Event) -> IdleStac
         startup_s = time.monotonic() - began
         has_started.set()
         await asyncio.sleep(SETTLE_S)
-        servers = [f"{binary} ({binary.source})" for binary in read_records(Path(state_dir)).values()]
         memory = await asyncio.to_thread(_memory_mib, psutil.Process(supervisor.pid))
-        return IdleStack(startup_s, *memory, servers)
+        return IdleStack(startup_s, *memory, describe_servers(Path(state_dir)))
     except asyncio.IncompleteReadError as error:
         raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
     finally:

@@ -13,6 +13,7 @@ import asyncpg
 import structlog
 
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
+from runlane.embedded.selection import read_records
 from runlane.embedded.supervisor import Stack
 
 _BEGAN: Final = time.monotonic()
@@ -25,10 +26,14 @@ def announce(message: str) -> None:
     print(f"[{minutes}:{seconds:02}] {message}", flush=True)
 
 
+def describe_servers(state_dir: Path) -> list[str]:
+    """Return the name, version and source of each server of an installation."""
+    return [f"{binary} ({binary.source})" for binary in read_records(state_dir).values()]
+
+
 @asynccontextmanager
 async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platform]:
     """Run a new installation with these RUNLANE_* variables, and delete it afterwards."""
-    os.environ.setdefault("RUNLANE_SERVER_SOURCE", "wheels")  # The published results use their versions.
     environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning", **settings}
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     announce("Starting a temporary installation")

@@ -16,7 +16,7 @@ from typing import Final
 import asyncpg
 import httpx2
 
-from benchmarks.growth import temporary_database
+from benchmarks.growth import SET_UNLOGGED, temporary_database
 from benchmarks.report import Bound
 from benchmarks.turns import WaitForTurn
 from runlane.cli.platform import Platform
@@ -66,27 +66,6 @@ LISTS: Final = {
     "/audit": "-recorded_at",
 }
 """Each list and its order. Filters match at least a fifth of the rows, or the 160 unfinished runs or jobs."""
-
-# Unlogged tables fill faster and are read in the same way. A table can become unlogged only after those that
-# refer to it, so this repeats until nothing changes.
-_SET_UNLOGGED: Final = """
-DO $$
-DECLARE name regclass; has_changed boolean := true;
-BEGIN
-  WHILE has_changed LOOP
-    has_changed := false;
-    FOR name IN
-      SELECT t.oid FROM pg_class t
-      WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relpersistence = 'p'
-        AND NOT EXISTS (SELECT FROM pg_constraint k JOIN pg_class source ON source.oid = k.conrelid
-                        WHERE k.confrelid = t.oid AND source.oid <> t.oid AND source.relpersistence = 'p')
-    LOOP
-      EXECUTE format('ALTER TABLE %s SET UNLOGGED', name);
-      has_changed := true;
-    END LOOP;
-  END LOOP;
-END $$
-"""
 
 # Row n of every table has the same id, so that rows can refer to each other without joins.
 _ROWS: Final = """
@@ -233,7 +212,7 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
 
 async def _insert_rows(admin: Connection, rows: int) -> str:
     """Fill every table, and return the id of the run that has all jobs, which the integration shares."""
-    await admin.execute(_SET_UNLOGGED)
+    await admin.execute(SET_UNLOGGED)
     await admin.execute("SET session_replication_role = replica")  # Skips the foreign key checks.
     await admin.execute(_ROWS.format(rows=rows))
     await admin.execute("VACUUM ANALYZE")

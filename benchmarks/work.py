@@ -6,7 +6,7 @@ Rounds alternate between an empty platform and one with a million archived items
 import asyncio
 import os
 import statistics
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
 from typing import Final
@@ -86,10 +86,11 @@ class WorkResults:
 
 async def measure(main: Stack, wait_for_turn: WaitForTurn) -> WorkResults:
     """Measure on two more installations, whose processes are forked by the fork server of `main`."""
-    async with _open_both(main) as (fresh, grown):
+    async with _open_both(main) as ((fresh, grown), close_fresh):
         await wait_for_turn()
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
+        await close_fresh()  # Even when idle, it takes a tenth of a core.
         _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
         waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
@@ -98,8 +99,11 @@ async def measure(main: Stack, wait_for_turn: WaitForTurn) -> WorkResults:
 
 
 @asynccontextmanager
-async def _open_both(main: Stack) -> AsyncIterator[list[LoadGenerator]]:
-    """Open and close the platforms without and with an archive concurrently."""
+async def _open_both(main: Stack) -> AsyncIterator[tuple[list[LoadGenerator], Callable[[], Awaitable[None]]]]:
+    """Open the platforms without and with an archive concurrently.
+
+    Also yields a function that closes the first one early.
+    """
     stacks = {archived: AsyncExitStack() for archived in (0, ARCHIVED)}
     try:
         async with asyncio.TaskGroup() as group:
@@ -107,7 +111,7 @@ async def _open_both(main: Stack) -> AsyncIterator[list[LoadGenerator]]:
                 group.create_task(stack.enter_async_context(_open(main, archived)))
                 for archived, stack in stacks.items()
             ]
-        yield [task.result() for task in opening]
+        yield [task.result() for task in opening], stacks[0].aclose
     finally:
         await asyncio.gather(*(stack.aclose() for stack in stacks.values()))
 

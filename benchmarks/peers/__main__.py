@@ -8,15 +8,17 @@ import asyncio
 import os
 import re
 import time
-from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
 from typing import Final
 
 from temporalio.client import Client
 
 from benchmarks import docs, latency, publishing, registry, work_kinds
-from benchmarks.installation import announce, open_installation
+from benchmarks.cost import Cost
+from benchmarks.installation import announce, describe_servers, open_installation
 from benchmarks.peers import work_kinds as recovery_kinds
 from benchmarks.peers.contenders import Contender, Registry, WorkQueue, open_peer
 from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
@@ -32,7 +34,16 @@ JOBS: Final = {
     System.DBOS: 1_500,
     System.TEMPORAL: 500,
 }
-"""Jobs per measurement, in the order of the turns. Each measurement takes a few seconds."""
+"""Jobs per turn and workload. Each measurement takes a few seconds."""
+TURNS: Final = (
+    *(System.REGISTRY, System.PGQUEUER, System.WORK, System.PROCRASTINATE),
+    *(System.REGISTRY, System.PGQUEUER, System.DBOS, System.TEMPORAL),
+    *(System.REGISTRY, System.PGQUEUER),
+)
+"""The turns of one round. A system's result for the round is the total of its turns.
+
+The registry and pgqueuer have several, because they differ by less than a shared machine's speed varies.
+"""
 WARM_UP: Final = 0.1
 """The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
@@ -62,11 +73,14 @@ def _scale(text: str) -> float:
     return float(text)
 
 
-async def _open_contenders(options: argparse.Namespace, resources: AsyncExitStack) -> Contenders:
+async def _open_contenders(
+    options: argparse.Namespace, resources: AsyncExitStack, results: Comparison
+) -> Contenders:
     apps = f"{work_kinds.__name__},{recovery_kinds.__name__}"
     platform = await resources.enter_async_context(
         open_installation({"RUNLANE_WORK_APPS": apps, "RUNLANE_WORK_APP_DIR": str(ROOT)})
     )
+    results.servers = describe_servers(platform.stack.folder)
     pool = await open_pool(platform.settings.database_system_url, size=4, name="bench")
     resources.push_async_callback(pool.close)
     http = await resources.enter_async_context(latency.open_client(platform))
@@ -87,23 +101,37 @@ def _jobs(system: System, scale: float) -> int:
     return max(HELD_JOBS, round(JOBS[system] * scale))
 
 
-async def _take_turns(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
-    """Measure throughput in every round, and latency in the last one."""
-    rounds = options.rounds if "throughput" in options.only else 1
-    for number in range(1, rounds + 1):
-        for system, contender in contenders.items():
+async def _measure_throughput(
+    contenders: Contenders, options: argparse.Namespace, results: Comparison
+) -> None:
+    for number in range(1, options.rounds + 1):
+        turns: dict[tuple[System, Workload], list[Cost]] = defaultdict(list)
+        for system in filter(contenders.__contains__, TURNS):
             workloads = [Workload.EVENTS] if system.is_runlane else list(map(Workload, options.workloads))
-            async with contender.running(workers=os.cpu_count() or 1):
-                await contender.run(Workload.WRITES, _jobs(system, WARM_UP * options.scale))
-                for workload in workloads if "throughput" in options.only else ():
-                    cost = await contender.run(workload, _jobs(system, options.scale))
-                    results.rounds.setdefault(system, {}).setdefault(workload, []).append(cost)
-                    announce(f"Round {number} of {rounds}, {system}, {workload}: {cost.line()}")
-                if number == rounds and "latency" in options.only:
-                    waits = await contender.latencies_ms(max(10, round(LATENCY_JOBS * options.scale)))
-                    p50, p99 = latency.percentiles(waits)
-                    results.latency_ms[system] = [round(p50, 1), round(p99, 1)]
-                    announce(f"Latency, {system}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
+            async with _take_turn(system, contenders[system], options.scale):
+                for workload in workloads:
+                    cost = await contenders[system].run(workload, _jobs(system, options.scale))
+                    turns[system, workload].append(cost)
+                    announce(f"Round {number} of {options.rounds}, {system}, {workload}: {cost.line()}")
+        for (system, workload), costs in turns.items():
+            results.rounds.setdefault(system, {}).setdefault(workload, []).append(Cost.total(costs))
+
+
+async def _measure_latency(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
+    for system, contender in contenders.items():
+        async with _take_turn(system, contender, options.scale):
+            waits = await contender.latencies_ms(max(10, round(LATENCY_JOBS * options.scale)))
+        p50, p99 = latency.percentiles(waits)
+        results.latency_ms[system] = [round(p50, 1), round(p99, 1)]
+        announce(f"Latency, {system}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
+
+
+@asynccontextmanager
+async def _take_turn(system: System, contender: Contender, scale: float) -> AsyncIterator[None]:
+    """Start a system, warm it up and keep it running."""
+    async with contender.running(workers=os.cpu_count() or 1):
+        await contender.run(Workload.WRITES, _jobs(system, WARM_UP * scale))
+        yield
 
 
 async def _measure_recovery(contenders: Contenders, results: Comparison) -> None:
@@ -148,9 +176,11 @@ def _versions() -> dict[str, str]:
 
 async def _compare(options: argparse.Namespace, results: Comparison) -> None:
     async with AsyncExitStack() as resources:
-        contenders = await _open_contenders(options, resources)
-        if {"throughput", "latency"} & set(options.only):
-            await _take_turns(contenders, options, results)
+        contenders = await _open_contenders(options, resources, results)
+        if "throughput" in options.only:
+            await _measure_throughput(contenders, options, results)
+        if "latency" in options.only:
+            await _measure_latency(contenders, options, results)
         if "recovery" in options.only:
             await _measure_recovery(contenders, results)
         announce("Stopping")

@@ -68,6 +68,7 @@ class Comparison:
     """The median and the 99th percentile."""
     recovery_s: dict[System, float | None] = field(default_factory=dict)
     """None if it took more than `RECOVERY_LIMIT_S`."""
+    servers: list[str] = field(default_factory=list)
 
     @classmethod
     def from_document(cls, document: Document) -> Self:
@@ -75,7 +76,8 @@ class Comparison:
             System(system): {Workload(name): [Cost(**c) for c in costs] for name, costs in loads.items()}
             for system, loads in document["rounds"].items()
         }
-        return cls(document["versions"], rounds, document["latency_ms"], document["recovery_s"])
+        waits = document["latency_ms"], document["recovery_s"]
+        return cls(document["versions"], rounds, *waits, document["servers"])
 
     def costs(self, system: System, workload: Workload) -> list[Cost]:
         return self.rounds.get(system, {}).get(Workload.EVENTS if system.is_runlane else workload, [])

@@ -52,8 +52,9 @@ def tables(document: Document) -> str:
             bounds_table(results.bounds()),
             markdown_table(header, throughput),
             markdown_table(("System", "Idle latency, p50", "p99", "Recovery after a kill"), waits),
-            f"{describe_origin(document)}\nVersions: {versions}.\nDuring the peers' turns, other processes, "
-            f"including the idle Runlane, used {other_load:.2f} cores.",
+            f"{describe_origin(document)}\nVersions: {versions}.\nServers: {', '.join(results.servers)}.\n"
+            f"During the peers' turns, other processes, including the idle Runlane, used {other_load:.2f} "
+            "cores.",
         ]
     )
 
