@@ -48,7 +48,13 @@ async def work(_name: str) -> None:
 
     manager.entrypoint("job")(run_job)
     report_ready()
-    await manager.run(DEQUEUE_TIMEOUT, batch_size=DEQUEUE_BATCH, max_concurrent_tasks=2 * DEQUEUE_BATCH)
+    await manager.run(
+        DEQUEUE_TIMEOUT,
+        batch_size=DEQUEUE_BATCH,
+        max_concurrent_tasks=2 * DEQUEUE_BATCH,
+        # Off, because a turn that lasts long enough would aggregate the log of all earlier turns.
+        log_aggregation_interval=timedelta(0),
+    )
 
 
 if __name__ == "__main__":
