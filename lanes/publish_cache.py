@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from time import monotonic
 from typing import Final
 
 from runlane.core.backoff import pause
@@ -49,14 +50,17 @@ class PublishCache:
         self._length = 0
         self._is_settled = asyncio.Event()
         self._is_settled.set()
+        self._publish_started_at = 0.0
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
         """Make this process's event consumers wait while the `with` block publishes a batch of events.
 
         They can then take the whole batch from the cache, instead of reading its first part from Redis. They
-        wait in `wait_until_settled`, for at most `MAX_PUBLISH_WAIT`.
+        wait in `wait_until_settled`, but only during the block's first `MAX_PUBLISH_WAIT`, so that a stalled
+        relay does not delay each of their batches.
         """
+        self._publish_started_at = monotonic()
         self._is_settled.clear()
         try:
             yield
@@ -64,8 +68,9 @@ class PublishCache:
             self._is_settled.set()
 
     async def wait_until_settled(self) -> None:
-        if not self._is_settled.is_set():
-            await pause(MAX_PUBLISH_WAIT, self._is_settled)
+        remaining = MAX_PUBLISH_WAIT - timedelta(seconds=monotonic() - self._publish_started_at)
+        if not self._is_settled.is_set() and remaining > timedelta(0):
+            await pause(remaining, self._is_settled)
 
     def add(self, published: CachedEvents, length: int) -> None:
         """Add newly published events to the cache. `length` is their encoded size in bytes.

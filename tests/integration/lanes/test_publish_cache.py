@@ -296,3 +296,15 @@ async def test_lane_waits_for_the_relay_only_after_catching_up(
     await bus.lane.run(stop)
 
     assert waited_at == [40]
+
+
+async def test_stalled_relay_delays_the_lanes_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, pause = PublishCache(), AsyncMock()
+    monkeypatch.setattr(publish_cache, "pause", pause)
+    monkeypatch.setattr(publish_cache, "monotonic", Mock(side_effect=[100.0, 100.25, 101.0, 130.0]))
+
+    with cache.publishing():
+        for _ in range(3):
+            await cache.wait_until_settled()
+
+    assert [call.args[0] for call in pause.await_args_list] == [timedelta(milliseconds=750)]
