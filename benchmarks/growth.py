@@ -294,6 +294,7 @@ async def _orphans(conn: Connection) -> None:
 async def count_buffers(pool: Pool, call: Call) -> int:
     """Return the fewest buffers that a call accesses over several rolled-back rounds."""
     async with pool.acquire() as conn:
+        await _touched(conn)  # Its first execution reads catalogs, which would inflate the baseline.
         return min([await _count_buffers_once(conn, call) for _ in range(ROUNDS)])
 
 

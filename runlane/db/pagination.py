@@ -2,7 +2,7 @@
 
 import base64
 import binascii
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Generic, TypeAlias
@@ -53,15 +53,15 @@ async def fetch_page(
     request: PageRequest,
     row_type: type[RowT],
     *,
-    fixed_keys: int = 0,
+    fixed_keys: Collection[SortKey] = (),
 ) -> Page[RowT]:
     """Fetch one page of a query's rows, using keyset pagination.
 
     `orders` maps the name of each allowed sort order to its columns, and `request.sort` selects one by name.
     If `request.sort` is None, the rows are sorted by the first entry of `orders`, in descending order.
 
-    `fixed_keys` is the number of leading sort keys that `statement` restricts to a single value. They are not
-    compared with the cursor, because PostgreSQL would then read the index from that value's first row.
+    `fixed_keys` are the sort keys that `statement` restricts to a single value. They are not compared with
+    the cursor, because PostgreSQL would then read the index from that value's first row.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.
@@ -74,7 +74,8 @@ async def fetch_page(
     descending = sort.startswith("-")
     if request.after is not None:
         values = _read_cursor(request.after, sort, columns)
-        key, position = tuple_(*columns[fixed_keys:]), tuple_(*values[fixed_keys:])
+        varying = [n for n, column in enumerate(columns) if not any(column is key for key in fixed_keys)]
+        key, position = tuple_(*(columns[n] for n in varying)), tuple_(*(values[n] for n in varying))
         statement = statement.where(key < position if descending else key > position)
     statement = statement.order_by(*(c.desc() if descending else c.asc() for c in columns))
     labeled = [column.label(f"_key{number}") for number, column in enumerate(columns)]

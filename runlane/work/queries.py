@@ -206,7 +206,7 @@ async def list_items(
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
     if selector.status is None:
         return await fetch_page(conn, statement, _ORDERS, request, WorkItemRow)
-    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItemRow, fixed_keys=1)
+    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItemRow, fixed_keys=[item.status])
 
 
 async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkItemDetailRow:

@@ -244,8 +244,8 @@ async def list_findings(
     """List findings, including resolved ones unless `filters.status` excludes them."""
     statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION)
     statement = statement.where(*_conditions(vulnerabilities, workspace_id, filters))
+    ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
     if filters.severity:
-        ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
         statement = statement.where(vulnerabilities.c.severity_rank.in_(ranks))
     if filters.status:
         statement = statement.where(vulnerabilities.c.status.in_(filters.status))
@@ -253,7 +253,8 @@ async def list_findings(
         statement = statement.where(func.lower(vulnerabilities.c.check_id) == filters.check.lower())
     if filters.cve is not None:
         statement = statement.where(vulnerabilities.c.cve.contains([filters.cve.upper()]))
-    return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow)
+    fixed = [vulnerabilities.c.severity_rank] if len(ranks) == 1 else []
+    return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
 
 
 async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> FindingRow:

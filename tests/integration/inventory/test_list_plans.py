@@ -1,0 +1,43 @@
+"""A late page of an inventory list costs about as much as its first page."""
+
+import pytest
+
+from benchmarks.growth import count_buffers
+from runlane.db.connection import Pool, open_connection
+from runlane.db.pagination import PageRequest
+from runlane.registry.inventory.queries import InventoryFilter, list_findings
+from tests.support.databases import Database
+from tests.support.registry.merge_harness import MergeHarness
+
+pytestmark = pytest.mark.integration
+
+PER_SEVERITY = 6_000
+INSERT_FINDINGS = """
+INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, first_seen,
+                             last_seen)
+SELECT $1, $2, 'check', 'Finding', severity, sha256((severity || n)::bytea), now(), now()
+FROM unnest('{low,high,critical}'::text[]) severity, generate_series(1, $3) n
+"""
+
+
+@pytest.mark.parametrize("severities", [["high"], ["high", "high"]])
+async def test_late_page_of_findings_of_one_severity_costs_no_more_than_the_first(
+    pool: Pool, database: Database, merge_harness: MergeHarness, severities: list[str]
+) -> None:
+    workspace_id, filters = merge_harness.workspace_id, InventoryFilter(severity=severities)
+    total = PER_SEVERITY
+    async with open_connection(database.owner) as owner, pool.acquire() as conn:
+        await conn.execute(INSERT_FINDINGS, workspace_id, merge_harness.asset_id, PER_SEVERITY)
+        await owner.execute("ANALYZE vulnerabilities")
+
+    async def count_page(page: PageRequest) -> int:
+        return await count_buffers(pool, lambda conn: list_findings(conn, workspace_id, filters, page))
+
+    for sort in ("severity", "-severity"):
+        async with pool.acquire() as conn:
+            most = await list_findings(conn, workspace_id, filters, PageRequest(total - 1_000, sort=sort))
+            rest = await list_findings(conn, workspace_id, filters, PageRequest(total, most.next, sort))
+
+        assert len({row.id for row in (*most.items, *rest.items)}) == len(most.items + rest.items) == total
+        first, late = [await count_page(PageRequest(2, after, sort)) for after in (None, most.next)]
+        assert late < 1.5 * first
