@@ -184,6 +184,9 @@ class UnorderedConsumer(LaneConsumer):
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         if not (events := await self._sink.select_relevant(self._conn, events)):
             return []
-        by_id = {event.envelope.id: event for event in reversed(events)}
-        new = await checkpoints.add_to_inbox(self._conn, self._lane, [event.envelope.id for event in events])
-        return [event for event in events if event.envelope.id in new and by_id[event.envelope.id] is event]
+        event_ids = [event.envelope.id for event in events]
+        new = await checkpoints.add_to_inbox(self._conn, self._lane, event_ids)
+        if len(new) == len(events):
+            return events
+        first = dict(zip(reversed(event_ids), reversed(events), strict=True))
+        return [event for event in events if event.envelope.id in new and first[event.envelope.id] is event]

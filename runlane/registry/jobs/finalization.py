@@ -98,12 +98,12 @@ class OpenAttempt(NamedTuple):
     free_attempts: int
     losses: int
     merge_failures: int
-    staged: Outcome | None
     error: str | None
     is_complete: bool
     is_reachable: bool
-    coverage: Mapping[str, object]
     result_id: UUID | None
+    staged: Outcome | None
+    coverage: Mapping[str, object]
     body_key: tuple[UUID, int]
     """The job id and attempt named in the result body. They differ when a retained result is merged again."""
     reason: JobReason | None
@@ -139,12 +139,13 @@ class FinalizedAttempt:
 
 # This starts from the attempts. If few jobs were unfinished when the statistics were gathered, the planner
 # would search for the batches' jobs by reading all unfinished ones.
+# The columns are in the order of `OpenAttempt`, which saves looking each of them up by name.
 _ATTEMPTS = f"""
-SELECT j.id AS job_id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id,
-       j.asset_id, j.service_id, j.dispatch_id, j.worker_id, j.failures, j.failures_before, j.free_attempts,
-       j.losses, a.observed_at, a.merge_failures, a.staged_outcome, a.staged_error, a.is_complete,
-       a.is_reachable, a.coverage, a.result_id, a.body_job_id, a.body_attempt, a.staged_reason,
-       a.staged_rejections, a.claimed_at, a.staged_at
+SELECT j.id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id, j.asset_id,
+       j.service_id, j.dispatch_id, j.worker_id, a.claimed_at, a.observed_at, a.staged_at, j.failures,
+       j.failures_before, j.free_attempts, j.losses, a.merge_failures, a.staged_error, a.is_complete IS TRUE,
+       a.is_reachable IS TRUE, a.result_id, a.staged_outcome, a.coverage, coalesce(a.body_job_id, j.id),
+       coalesce(a.body_attempt, j.attempt), a.staged_reason, a.staged_rejections
 FROM job_attempts a
 CROSS JOIN LATERAL (SELECT * FROM jobs WHERE id = a.job_id OFFSET 0) j
 WHERE a.dispatch_id = ANY($1::uuid[]) AND j.dispatch_id = a.dispatch_id AND j.attempt = a.attempt
@@ -425,37 +426,16 @@ async def discard_results(
 
 
 def _to_attempt(row: Record) -> OpenAttempt:
-    staged = row["staged_outcome"]
-    return OpenAttempt(
-        job_id=row["job_id"],
-        attempt=row["attempt"],
-        workspace_id=row["workspace_id"],
-        run_id=row["run_id"],
-        step_id=row["step_id"],
-        tool_id=row["tool_id"],
-        category=row["category"],
-        target_id=row["target_id"],
-        asset_id=row["asset_id"],
-        service_id=row["service_id"],
-        dispatch_id=row["dispatch_id"],
-        worker_id=row["worker_id"],
-        claimed_at=row["claimed_at"],
-        observed_at=row["observed_at"],
-        staged_at=row["staged_at"],
-        failures=row["failures"],
-        failures_before=row["failures_before"],
-        free_attempts=row["free_attempts"],
-        losses=row["losses"],
-        merge_failures=row["merge_failures"],
-        staged=Outcome(staged) if staged else None,
-        error=row["staged_error"],
-        is_complete=bool(row["is_complete"]),
-        is_reachable=bool(row["is_reachable"]),
-        coverage=row["coverage"] or {},
-        result_id=row["result_id"],
-        body_key=(row["body_job_id"] or row["job_id"], row["body_attempt"] or row["attempt"]),
-        reason=parse_reason(row["staged_reason"]),
-        rejected=row["staged_rejections"] or {},
+    *unchanged, staged, coverage, body_job_id, body_attempt, reason, rejected = row
+    return OpenAttempt._make(
+        (
+            *unchanged,
+            Outcome(staged) if staged else None,
+            coverage or {},
+            (body_job_id, body_attempt),
+            parse_reason(reason),
+            rejected or {},
+        )
     )
 
 

@@ -106,7 +106,8 @@ class StartedRun:
 
 # The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
 # OFFSET 0 forces one lookup per target, whatever the statistics say.
-# Returns the number of targets, and the number of addresses in those that are CIDR ranges.
+# Returns the number of targets, the number of addresses in those that are CIDR ranges, and the explicit ids
+# that were not selected.
 _INSERT_TARGETS = """
 WITH {cte}chosen AS MATERIALIZED (
   SELECT source.target_id, t.kind, t.value FROM ({query}) source
@@ -122,7 +123,8 @@ WITH {cte}chosen AS MATERIALIZED (
 )
 SELECT count(*), coalesce(sum(
   1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))
-) FILTER (WHERE kind = 'cidr'), 0)
+) FILTER (WHERE kind = 'cidr'), 0),
+  ARRAY(SELECT unnest({explicit_ids}::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
 FROM chosen
 """
 
@@ -264,12 +266,15 @@ async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
-    if missing := await find_missing_targets(conn, request.workspace_id, request.target_ids):
-        raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
     cte = f"dequeued AS ({source.cte}), " if source.cte else ""
-    statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS)
-    ((count, addresses),) = await conn.fetch(statement, request.workspace_id, run_id, *source.values)
+    values = (request.workspace_id, run_id, *source.values, request.target_ids)
+    statement = _INSERT_TARGETS.format(
+        cte=cte, query=source.query, limit=MAX_TARGETS, explicit_ids=f"${len(values)}"
+    )
+    ((count, addresses, unselected),) = await conn.fetch(statement, *values)
+    if missing := await find_missing_targets(conn, request.workspace_id, unselected):
+        raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     if not count:
         detail = "The run has no targets. Specify a target, or a group or tag that matches one."
         raise Invalid(detail, code=NO_TARGET, fields={"targets": detail})
