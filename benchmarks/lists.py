@@ -7,7 +7,7 @@ and rendering. The two sizes take turns, so that background load affects both.
 import base64
 import json
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -34,6 +34,11 @@ PAGE_SIZE: Final = 50
 WARM_UP_ROUNDS: Final = 4
 """With the request that checks the page, these are the five executions before PostgreSQL may change plans."""
 ROUNDS: Final = 7
+GROUP_SIZE: Final = 8
+"""The number of pages that take turns, so that a burst of background load affects few samples of each.
+
+A group's statements must fit into a connection's statement cache, or they would never get a generic plan.
+"""
 
 LISTS: Final = {
     "/runs": "-created_at",
@@ -173,21 +178,33 @@ class _Console:
 
 async def measure(platform: Platform, wait_for_turn: WaitForTurn) -> list[Timing]:
     """Time the first and last page of every list."""
+    pages: dict[str, tuple[str, str]] = {}
     timings = []
     async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
         await wait_for_turn()
         for path, order in LISTS.items():
-            pages = await small.find_pages(path, order), await large.find_pages(path, order)
-            for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):
-                await small.check_is_full(small_url)
-                await large.check_is_full(large_url)
-                rounds = [
-                    (await small.time_ms(small_url), await large.time_ms(large_url))
-                    for _ in range(WARM_UP_ROUNDS + ROUNDS)
-                ]
-                small_ms, large_ms = map(median, zip(*rounds[WARM_UP_ROUNDS:], strict=True))
-                timings.append(Timing(f"{path}, {label} page", small_ms, large_ms))
-    return timings
+            urls = await small.find_pages(path, order), await large.find_pages(path, order)
+            for label, small_url, large_url in zip(("first", "last"), *urls, strict=True):
+                pages[f"{path}, {label} page"] = small_url, large_url
+            if len(pages) >= GROUP_SIZE:
+                timings += await _time_pages(small, large, pages)
+                pages.clear()
+        return timings + await _time_pages(small, large, pages)
+
+
+async def _time_pages(small: _Console, large: _Console, pages: Mapping[str, tuple[str, str]]) -> list[Timing]:
+    """Time pages in turns. `pages` maps each one's name to its URLs in the small and the large database."""
+    for small_url, large_url in pages.values():
+        await small.check_is_full(small_url)
+        await large.check_is_full(large_url)
+    samples: dict[str, list[tuple[float, float]]] = {name: [] for name in pages}
+    for _ in range(WARM_UP_ROUNDS + ROUNDS):
+        for name, (small_url, large_url) in pages.items():
+            samples[name].append((await small.time_ms(small_url), await large.time_ms(large_url)))
+    return [
+        Timing(name, *map(median, zip(*pairs[WARM_UP_ROUNDS:], strict=True)))
+        for name, pairs in samples.items()
+    ]
 
 
 @asynccontextmanager
