@@ -294,7 +294,8 @@ async def _orphans(conn: Connection) -> None:
 async def count_buffers(pool: Pool, call: Call) -> int:
     """Return the fewest buffers that a call accesses over several rolled-back rounds."""
     async with pool.acquire() as conn:
-        await _touched(conn)  # Its first execution reads catalogs, which would inflate the baseline.
+        # The first execution reads catalogs, which would be subtracted as overhead from the first round.
+        await _touched(conn)
         return min([await _count_buffers_once(conn, call) for _ in range(ROUNDS)])
 
 

@@ -1,6 +1,7 @@
-"""Leave room in the pages of `target_summaries`, so that updating a target's latest run writes no index entry.
+"""Leave room in the pages of `target_summaries`, so that more of its updates write no index entry.
 
-Every run updates the summaries of all its targets twice. Existing pages keep their rows until those move.
+Every run updates the summaries of all its targets twice. The table is not rewritten: full pages gain space
+as updated rows move out.
 """
 
 from migrations.sql import execute

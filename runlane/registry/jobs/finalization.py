@@ -75,7 +75,10 @@ class BatchEnding(StrEnum):
 
 
 class OpenAttempt(NamedTuple):
-    """An in-progress job attempt and the outcome that its worker submitted, if any."""
+    """An in-progress job attempt and the outcome that its worker submitted, if any.
+
+    The fields are in the order of the columns of `_ATTEMPTS`.
+    """
 
     job_id: UUID
     attempt: int

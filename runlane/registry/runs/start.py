@@ -273,6 +273,7 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
         cte=cte, query=source.query, limit=MAX_TARGETS, explicit_ids=f"${len(values)}"
     )
     ((count, addresses, unselected),) = await conn.fetch(statement, *values)
+    # An existing target is also unselected if the limit cut it off.
     if missing := await find_missing_targets(conn, request.workspace_id, unselected):
         raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     if not count:

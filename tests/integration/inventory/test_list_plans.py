@@ -12,6 +12,7 @@ from tests.support.registry.merge_harness import MergeHarness
 pytestmark = pytest.mark.integration
 
 PER_SEVERITY = 6_000
+MAX_BUFFERS = 25  # Reading past the findings of another severity would take hundreds.
 INSERT_FINDINGS = """
 INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, first_seen,
                              last_seen)
@@ -39,5 +40,7 @@ async def test_late_page_of_findings_of_one_severity_costs_no_more_than_the_firs
             rest = await list_findings(conn, workspace_id, filters, PageRequest(total, most.next, sort))
 
         assert len({row.id for row in (*most.items, *rest.items)}) == len(most.items + rest.items) == total
-        first, late = [await count_page(PageRequest(2, after, sort)) for after in (None, most.next)]
-        assert late < 1.5 * first
+        for _ in range(3):  # PostgreSQL may switch to a generic plan at the sixth execution.
+            first, late = [await count_page(PageRequest(2, after, sort)) for after in (None, most.next)]
+            assert late < 1.5 * first
+            assert first <= MAX_BUFFERS

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
-from runlane.core.errors import Invalid
+from runlane.core.errors import Invalid, NotFound
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope
 from runlane.registry.definitions.model import parse_definition
@@ -98,3 +98,23 @@ async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id:
 
     assert rejected.value.code == "run.too_large"
     assert await pool.fetchval("SELECT count(*) FROM assets") == start.MAX_ADDRESSES
+
+
+@pytest.mark.parametrize(("unknown", "code"), [([], "run.too_large"), ([UUID(int=1)], "target.not_found")])
+async def test_targets_beyond_the_limit_are_not_mistaken_for_unknown_ones(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, unknown: list[UUID], code: str
+) -> None:
+    monkeypatch.setattr(start, "MAX_TARGETS", 2)
+    definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
+    rows = await pool.fetch(
+        """INSERT INTO targets (workspace_id, kind, value)
+           SELECT $1, 'domain', n || '.example.test' FROM generate_series(1, 5) n RETURNING id""",
+        workspace_id,
+    )
+    targets = [row["id"] for row in rows] + unknown
+
+    with pytest.raises((Invalid, NotFound)) as rejected:
+        async with pool.acquire() as conn, conn.transaction():
+            await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+
+    assert rejected.value.code == code
