@@ -41,7 +41,7 @@ from runlane.cli.platform import PROCESSES, Platform
 from runlane.db.connection import Pool, open_pool
 
 LATENCY_RUNS: Final = 60
-DEFAULT_PARTS: Final = ["latency", "throughput", "deliveries", "bus", "idle", "work", "growth", "lists"]
+DEFAULT_PARTS: Final = ["latency", "throughput", "deliveries", "bus", "growth", "idle", "work", "lists"]
 
 
 @dataclass(slots=True)
@@ -98,6 +98,7 @@ async def _deliveries(session: Session) -> list[Bound]:
 async def _bus(session: Session) -> list[Bound]:
     redaction_cost = redaction.measure()
     announce(redaction_cost.line())
+    announce("Redis will lose its data on purpose, so warnings about lost groups and epochs are expected")
     return [redaction_cost.bound(), *(await bus.measure(session.platform.stack)).bounds()]
 
 
@@ -170,17 +171,9 @@ async def _measure(
         await record(name, PARTS[name](session))
 
     async def run_in_turn(name: str, turns: Turns) -> None:
-        async with turns.join(name) as wait_for_turn, asyncio.TaskGroup() as companions:
+        async with turns.join(name) as wait_for_turn:
+            await record(name, CONCURRENT_PARTS[name](session, wait_for_turn))
 
-            async def begin_turn() -> None:
-                await wait_for_turn()
-                if name == "lists" and overlaps_growth:
-                    companions.create_task(run("growth"))
-
-            await record(name, CONCURRENT_PARTS[name](session, begin_turn))
-
-    # Each of these mostly uses one core. Growth times nothing, and the lists compare alternating requests.
-    overlaps_growth = {"growth", "lists"} <= set(options.only)
     settings = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8"}  # For the webhook receivers.
     if set(options.only) <= set(DEFAULT_PARTS):  # The other parts use the default number of slots.
         settings["RUNLANE_WORKER_TOOLSETS"] = f"probe={throughput.SCAN_SLOTS}"
@@ -191,13 +184,15 @@ async def _measure(
         client = await Client.connect(platform.settings.temporal_address)
         session = Session(platform, pool, client, options, details)
         for name in options.only:
-            if name in PARTS and not (name == "growth" and overlaps_growth):
+            if name in PARTS and name != "growth":
                 await wait_until_drained(pool)
                 await run(name)
+        # The other parts need only the servers, and any open transaction would distort growth's counts.
+        await asyncio.gather(*map(platform.stack.stop_process, PROCESSES))
+        if "growth" in options.only:
+            await run("growth")
         if concurrent := [name for name in CONCURRENT_PARTS if name in options.only]:
             announce(f"Setting up: {', '.join(concurrent)}")
-            # These parts need only the installation's servers.
-            await asyncio.gather(*map(platform.stack.stop_process, PROCESSES))
             turns = Turns(len(concurrent))
             async with asyncio.TaskGroup() as group:
                 for name in concurrent:

@@ -42,7 +42,7 @@ WARM_UP_EVENTS: Final = 3
 MAX_SPACING_S: Final = 2.0
 PAUSE_S: Final = 0.2
 """The next event follows this long after the previous one has arrived everywhere or is that old."""
-ROUNDS: Final = 3
+ROUNDS: Final = 5
 
 LIMIT_S: Final = 120.0
 MAX_SLOWDOWN: Final = 0.2
@@ -63,10 +63,12 @@ class DeliveryLatency:
     blocked: int
 
     def bounds(self) -> list[Bound]:
-        healthy, dead = statistics.median(self.all_healthy), statistics.median(self.one_dead)
-        limit = max(MAX_SLOWDOWN * healthy, MAX_DELAY_MS)
+        """Compare consecutive rounds, which see a similar machine speed."""
+        pairs = zip(self.all_healthy, self.one_dead, strict=True)
+        delay = statistics.median(dead - healthy for healthy, dead in pairs)
+        limit = max(MAX_SLOWDOWN * statistics.median(self.all_healthy), MAX_DELAY_MS)
         return [
-            Bound("p95 delivery delay from a dead endpoint", dead - healthy, limit, False, "ms"),
+            Bound("p95 delivery delay from a dead endpoint", delay, limit, False, "ms"),
             Bound("deliveries blocked by a dead endpoint", self.blocked, 0, False, ""),
         ]
 

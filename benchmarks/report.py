@@ -20,17 +20,23 @@ class Bound:
     def holds(self) -> bool:
         return self.value >= self.limit if self.is_floor else self.value <= self.limit
 
+    def format_value(self, decimals: int) -> str:
+        """Round the value, with extra decimals if a miss would otherwise look equal to the limit."""
+        while not self.holds and round(self.value, decimals) == round(self.limit, decimals) and decimals < 6:
+            decimals += 1
+        return f"{self.value:,.{decimals}f}"
+
     def line(self) -> str:
         sign = "≥" if self.is_floor else "≤"
         mark = "ok  " if self.holds else "MISS"
-        return f"{mark} {self.name:<60} {self.value:10.2f} {self.unit:<3} {sign} {self.limit:g}"
+        return f"{mark} {self.name:<60} {self.format_value(2):>10} {self.unit:<3} {sign} {self.limit:g}"
 
 
 def bounds_table(checks: Sequence[Bound]) -> str:
     rows = [
         (
             check.name,
-            f"{check.value:,.{2 if abs(check.value) < 100 else 0}f} {check.unit}".strip(),
+            f"{check.format_value(2 if abs(check.value) < 100 else 0)} {check.unit}".strip(),
             f"{'≥' if check.is_floor else '≤'} {round(check.limit, 2):,g}"
             + ("" if check.holds else ", **missed**"),
         )

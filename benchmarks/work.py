@@ -9,6 +9,7 @@ import statistics
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
+from operator import truediv
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -24,7 +25,8 @@ from runlane.embedded.supervisor import Stack
 from tests.support.paths import ROOT
 
 ARCHIVED: Final = 1_000_000
-ROUNDS: Final = 3
+ROUNDS: Final = 5
+BARE_ROUNDS: Final = 3
 WARM_UP_ITEMS: Final = 2_000
 WARM_UP_PACED_ITEMS: Final = 200
 PROCESSES: Final = ("api", "core", "lanes", "work")
@@ -32,10 +34,12 @@ PROCESSES: Final = ("api", "core", "lanes", "work")
 
 @dataclass(frozen=True, slots=True)
 class WorkResults:
-    """Median rates without and with the archive, and latencies in milliseconds."""
+    """Rates per second and latencies in milliseconds."""
 
     fresh: Round
-    grown: Round
+    """The median rates without an archive."""
+    archive_ratios: Round
+    """The median ratios of a round with the archive to the preceding round without it."""
     bare: float
     """Items per second of a plain SQL loop."""
     wait_p50: float
@@ -54,7 +58,7 @@ class WorkResults:
         )
 
     def bounds(self) -> list[Bound]:
-        fresh, grown = self.fresh, self.grown
+        fresh, ratios = self.fresh, self.archive_ratios
         return [
             Bound("work: enqueued in bulk over HTTP", fresh.enqueued, 5_000, True, "/s"),
             Bound("work: no-op items processed", fresh.processed, 500, True, "/s"),
@@ -65,20 +69,8 @@ class WorkResults:
                 True,
                 "×",
             ),
-            Bound(
-                f"work: enqueued with {ARCHIVED:,} archived",
-                grown.enqueued / fresh.enqueued,
-                0.8,
-                True,
-                "×",
-            ),
-            Bound(
-                f"work: processed with {ARCHIVED:,} archived",
-                grown.processed / fresh.processed,
-                0.8,
-                True,
-                "×",
-            ),
+            Bound(f"work: enqueued with {ARCHIVED:,} archived", ratios.enqueued, 0.8, True, "×"),
+            Bound(f"work: processed with {ARCHIVED:,} archived", ratios.processed, 0.8, True, "×"),
             Bound(f"work: enqueue → start p50 at {PACE_PER_S}/s", self.wait_p50, 100, False, "ms"),
             Bound(f"work: enqueue → start p99 at {PACE_PER_S}/s", self.wait_p99, 300, False, "ms"),
         ]
@@ -89,13 +81,14 @@ async def measure(main: Stack, wait_for_turn: WaitForTurn) -> WorkResults:
     async with _open_both(main) as ((fresh, grown), close_fresh):
         await wait_for_turn()
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
-        bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
+        bare = statistics.median([await fresh.bare_per_s() for _ in range(BARE_ROUNDS)])
         await close_fresh()  # Even when idle, it takes a tenth of a core.
         _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
         waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
-    without, with_archive = map(_medians, zip(*pairs, strict=True))
-    return WorkResults(without, with_archive, bare, *percentiles(waits), first_p99, *reads)
+    rates = _medians([without for without, _ in pairs])
+    ratios = _medians([Round(*map(truediv, astuple(large), astuple(empty))) for empty, large in pairs])
+    return WorkResults(rates, ratios, bare, *percentiles(waits), first_p99, *reads)
 
 
 @asynccontextmanager
