@@ -1,6 +1,7 @@
 """Request and response models for runs and their steps."""
 
 from datetime import datetime
+from typing import Annotated
 from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -20,7 +21,9 @@ from api.schemas import (
     TargetIds,
     Timestamp,
 )
+from runlane.core.rate import MAX_RATE
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.runs.exclusions import MAX_EXCLUSIONS
 from runlane.registry.runs.queries import RunFilter
 
 
@@ -37,6 +40,15 @@ class NewRun(RequestModel):
     name: Name | None = Field(None, description="A display name. Defaults to the definition's name.")
     priority: Priority = Priority.NORMAL
     config: StepOptions = Field(default_factory=dict)
+    exclude: list[Annotated[Printable, Field(max_length=255)]] = Field(
+        default_factory=list,
+        max_length=MAX_EXCLUSIONS,
+        description="Exclusions for this run: hosts, `*.DOMAIN`, addresses, CIDRs or `:PORT`.",
+    )
+    rate_per_s: int | None = Field(
+        None, ge=1, le=MAX_RATE, description="Packets or requests per second, for all jobs of this run."
+    )
+    exact: bool = Field(False, description="Scan only the targets themselves, without their subdomains.")
 
 
 class RunRef(ResponseModel):

@@ -12,6 +12,8 @@ import typer
 from runlane.cli.client import ApiClient, Json
 from runlane.cli.errors import CommandError, ExitCode
 
+DEFAULT_DEFINITION = "domain_discovery"
+
 Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
 PriorityName = Annotated[str, typer.Argument(help="One of: critical, high, normal, low, background.")]
 Apps = Annotated[

@@ -2,7 +2,7 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +13,9 @@ from runlane.reports.formats import ReportFormat
 
 MAX_SUBJECTS: Final = 10
 """Hosts to print per reason for not being scanned."""
+
+MAX_EQUAL_ROWS: Final = 3
+"""Rows that differ only in their location become one row if there are more than this."""
 
 CHANGE_COLUMNS: Final = (
     Column("CHANGE", "change"), Column("TYPE", "kind"), Column("LOCATION", "location"),
@@ -124,10 +127,10 @@ def print_report(report: Json) -> None:
     diff = get_field(report, "diff", Json)
     changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
     for heading, rows, columns in (
-        ("Services", services, SERVICE_COLUMNS),
-        ("Findings", findings, _FINDING_COLUMNS),
-        ("Exposures", exposures, EXPOSURE_COLUMNS),
-        ("Changes since the last scan", changes, CHANGE_COLUMNS),
+        ("Services", _group_equal(services, SERVICE_COLUMNS, "host"), SERVICE_COLUMNS),
+        ("Findings", _group_equal(findings, _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
+        ("Exposures", _group_equal(exposures, EXPOSURE_COLUMNS, "host"), EXPOSURE_COLUMNS),
+        ("Changes since the last scan", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
     ):
         if rows:
             print(f"\n{heading}")
@@ -151,6 +154,22 @@ def print_report(report: Json) -> None:
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
     for warning in get_field(report, "warnings", list[str]):
         print(f"warning: {escape_controls(warning)}")
+
+
+def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str) -> list[Json]:
+    """Replace many rows that differ only in the column `location` with one that names a few and counts."""
+    keys = [tuple(str(row[column.key]) for column in columns if column.key != location) for row in rows]
+    groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
+    for key, row in zip(keys, rows, strict=True):
+        groups[key].append(row)
+    shown = []
+    for key, row in zip(keys, rows, strict=True):
+        if (others := len(groups[key]) - MAX_EQUAL_ROWS) <= 0:
+            shown.append(row)
+        elif row is groups[key][0]:
+            first = ", ".join(str(each[location]) for each in groups[key][:MAX_EQUAL_ROWS])
+            shown.append(row | {location: f"{first} and {others} more"})
+    return shown
 
 
 def _count(number: int, noun: str) -> str:

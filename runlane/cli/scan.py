@@ -10,7 +10,7 @@ import sys
 import textwrap
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from ipaddress import ip_network
+from ipaddress import IPv4Network, collapse_addresses, ip_network
 from pathlib import Path
 from typing import TextIO
 from uuid import UUID
@@ -36,7 +36,7 @@ from runlane.embedded.urls import running_environment
 from runlane.logs import configure
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, RunStatus
 from runlane.reports.formats import ReportFormat
-from runlane.tools.addresses import is_network_allowed
+from runlane.tools.addresses import Network, is_network_allowed
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
@@ -96,10 +96,11 @@ async def _scan(request: ScanRequest, state_dir: Path) -> dict[ReportFormat, byt
                 await asyncio.to_thread(_ensure_target, client, value, request) for value in request.targets
             ]
             body: Json = {
-                "definition": "domain_discovery",
+                "definition": request.definition,
                 "name": textwrap.shorten(f"Scan of {', '.join(request.targets)}", 100, placeholder=" …"),
                 "targets": target_ids,
                 "config": request.config,
+                **request.scope,
             }
             # This call blocks, so that an interrupt cannot arrive before the ID to cancel is known.
             run_id = str(client.post("/v1/runs", body, idempotent=True)["run_id"])
@@ -239,13 +240,14 @@ def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
 
     Values that are not IP addresses or networks are ignored, as are addresses that can never be allowed.
     """
-    missing = []
+    missing: list[Network] = []
     for value in dict.fromkeys(values):
         with suppress(ValueError):
             network = ip_network(value)
             if not is_network_allowed(network, allow) and is_network_allowed(network, ALL_NETWORKS):
-                missing.append(str(network))
-    return missing
+                missing.append(network)
+    ipv4 = collapse_addresses(each for each in missing if isinstance(each, IPv4Network))
+    return [*map(str, ipv4), *(str(each) for each in missing if each.version == 6)]
 
 
 def _not_allowed(networks: Sequence[str]) -> CommandError:

@@ -1,26 +1,39 @@
 """Validation of the arguments of `runlane scan`, which happens before anything is started."""
 
+import codecs
+import os
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
+from runlane.cli.client import Json
 from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import DEFAULT_DEFINITION, parse_options, read_definition
 from runlane.cli.output import note
 from runlane.cli.reports import infer_format, require_writable
 from runlane.core.errors import Invalid
 from runlane.reports.formats import ReportFormat
 from runlane.tools.addresses import parse_address
+from runlane.tools.exclusions import infer_exclusion
 from runlane.tools.hosts import format_endpoint
 from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
 from runlane.tools.records import RecordSeverity
-from runlane.tools.targets import parse_target
+from runlane.tools.targets import MAX_NETWORK_ADDRESSES, MAX_RUN_ADDRESSES, parse_target
+from runlane.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
+
+_T = TypeVar("_T")
 
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
+MAX_LIST_BYTES: Final = 4 * 1024 * 1024
+
+_LIST_SUFFIXES: Final = (".txt", ".csv", ".lst", ".list")
+"""None of these is a top-level domain, so such a name is a file even if it does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +41,11 @@ class ScanRequest:
     targets: Sequence[str]
     """Normalized and unique."""
     allow: tuple[str, ...]
-    config: Mapping[str, Mapping[str, str]]
+    definition: object
+    config: Mapping[str, Mapping[str, object]]
     """Tool options by step ID."""
+    scope: Json
+    """The fields `exclude`, `rate_per_s` and `exact` of the request that starts the run."""
     reports: Mapping[Path, ReportFormat]
     failing_severities: Sequence[str]
 
@@ -37,36 +53,64 @@ class ScanRequest:
     def destinations(self) -> list[str]:
         """The hosts that the workspace must be allowed to reach: the targets and any custom DNS resolver."""
         resolver = self.config.get("*", {}).get("resolver")
-        return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
+        return [*self.targets, _split_host(str(resolver))[0]] if resolver else [*self.targets]
 
 
-def parse_request(
+class _Endpoint(NamedTuple):
+    target: str
+    port: int | None = None
+    start_url: str | None = None
+
+
+def parse_request(  # One argument per option of the command.
     targets: Sequence[str],
     *,
     allow: Sequence[str] = (),
     ports: Sequence[str] = (),
     resolver: str | None = None,
+    exact: bool = False,
+    exclude: Sequence[str] = (),
+    rate_per_s: int | None = None,
+    definition: str = DEFAULT_DEFINITION,
+    options: Sequence[str] = (),
+    default_logins: bool = False,
     reports: Sequence[Path] = (),
     fail_on: str | None = None,
 ) -> ScanRequest:
     """Validate the arguments of `runlane scan`. A target like `host:8080` adds 8080 to `ports`.
 
+    An entry of `targets` or `exclude` may name a file that lists entries, or be `-` for standard input.
+
     Raises:
         CommandError: An argument is invalid.
     """
-    endpoints = [_parse_endpoint(text) for text in _split_commas(targets)]
-    extra_ports = {port for _, port in endpoints if port is not None}
-    config = {}
-    if ports or extra_ports:
-        config["ports"] = {"ports": format_ports(sorted(extra_ports.union(_parse_ports(ports))))}
+    endpoints = [each for parts in _parse_lists(targets, _parse_target) for each in parts]
+    config = parse_options(list(options))
+    shared: dict[str, object] = {}
+    extra_ports = {each.port for each in endpoints if each.port}
+    if ports or extra_ports - set(DEFAULT_PORTS.values()):
+        if any("ports" in values for values in config.values()):
+            raise _usage("The ports from --set conflict with --ports or a target's port. Use only --ports.")
+        step = "ports" if definition == DEFAULT_DEFINITION else "*"
+        config.setdefault(step, {})["ports"] = format_ports(sorted(extra_ports.union(_parse_ports(ports))))
     if resolver is not None:
-        config["*"] = {"resolver": _parse_resolver(resolver)}
+        shared["resolver"] = _parse_resolver(resolver)
+    if start_urls := sorted({each.start_url for each in endpoints if each.start_url}):
+        shared["start_urls"] = start_urls
+    if default_logins:
+        shared["default_logins"] = True
+    if shared:
+        config.setdefault("*", {}).update(shared)
+    if any(each.port or each.start_url for each in endpoints):
+        note("A URL or HOST:PORT selects the whole host. To narrow the scan, use --ports and --exact.")
     for path in reports:
         require_writable(path)
     return ScanRequest(
-        targets=list(dict.fromkeys(host for host, _ in endpoints)),
+        targets=list(dict.fromkeys(each.target for each in endpoints)),
         allow=tuple(_parse_network(text) for text in _split_commas(allow)),
+        definition=read_definition(definition),
         config=config,
+        scope={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
         reports={path: infer_format(path) for path in reports},
         failing_severities=() if fail_on is None else _severities_from(fail_on),
     )
@@ -76,7 +120,62 @@ def _split_commas(values: Sequence[str]) -> list[str]:
     return [part.strip() for value in values for part in ([value] if "://" in value else value.split(","))]
 
 
-def _parse_endpoint(text: str) -> tuple[str, int | None]:
+def _parse_lists(values: Sequence[str], parse: Callable[[str], _T]) -> list[_T]:
+    parsed: list[_T] = []
+    for value in values:
+        is_list_name = value.lower().endswith(_LIST_SUFFIXES) and not re.match(r"\w[\w-]*[.:][^/]*/", value)
+        if not (value == "-" or value.startswith(("@", "/", "./")) or is_list_name or os.path.isfile(value)):
+            parsed += map(parse, _split_commas([value]))
+            continue
+        name = "standard input" if value == "-" else value.removeprefix("@")
+        before = len(parsed)
+        for number, line in enumerate(_read_list(value, name).splitlines(), 1):
+            try:
+                parsed += map(parse, filter(None, _split_commas(line.partition("#")[0].split())))
+            except CommandError as error:
+                raise _usage(f"Line {number} of {name}: {error.message}") from error
+        if len(parsed) == before:
+            raise _usage(f"There are no entries in {name}. Write one per line.")
+        note(f"Entries read from {name}: {len(parsed) - before}.")
+    return parsed
+
+
+def _read_list(value: str, name: str) -> str:
+    try:
+        with nullcontext(sys.stdin.buffer) if value == "-" else Path(name).open("rb") as file:
+            data = file.read(MAX_LIST_BYTES + 1)
+        if len(data) > MAX_LIST_BYTES:
+            raise _usage(f"Cannot read {name}: it has more than {MAX_LIST_BYTES} bytes. Split it up.")
+        return data.decode("utf-16" if data.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig")
+    except OSError as error:
+        raise _usage(f"Cannot read {name}: {error.strerror}. Check the path.") from error
+    except UnicodeDecodeError as error:
+        raise _usage(f"Cannot read {name}: it is not text. Save it as UTF-8.") from error
+
+
+def _parse_exclusion(text: str) -> str:
+    try:
+        return infer_exclusion(text).text
+    except Invalid as error:
+        forms = "The forms are HOST, *.DOMAIN, ADDRESS, CIDR and :PORT."
+        raise _usage(f"Invalid --exclude {text!r}: {error.detail} {forms}") from error
+
+
+def _parse_target(text: str) -> list[_Endpoint]:
+    """Parse one target, and split it if it is a network that is too large to be a single target."""
+    try:
+        network = ip_network(text)
+    except ValueError:
+        return [_parse_endpoint(text)]
+    if network.num_addresses <= MAX_NETWORK_ADDRESSES:
+        return [_parse_endpoint(text)]
+    if network.num_addresses > MAX_RUN_ADDRESSES:
+        raise _usage(f"Network {network} has more than {MAX_RUN_ADDRESSES} addresses. Scan it in parts.")
+    extra_bits = network.num_addresses.bit_length() - MAX_NETWORK_ADDRESSES.bit_length()
+    return [_parse_endpoint(str(subnet)) for subnet in network.subnets(extra_bits)]
+
+
+def _parse_endpoint(text: str) -> _Endpoint:
     host, port = text, None
     address, _, prefix = text.partition("/")
     if re.fullmatch(r"[\d.]+[-*][-*\d.]*", text):
@@ -97,9 +196,17 @@ def _parse_endpoint(text: str) -> tuple[str, int | None]:
         raise _usage(
             error.detail if repr(text) in error.detail else f"Target {text!r}: {error.detail}"
         ) from error
-    if host.lower() != text.lower():
-        note(f"Scanning the whole host {value}" + (f", including port {port}." if port else "."))
-    return value, port
+    if host == text:
+        return _Endpoint(value)
+    parts = urlsplit(text if "://" in text else f"//{text}")
+    port = port or DEFAULT_PORTS.get(parts.scheme)
+    if parts.scheme not in ("", *DEFAULT_PORTS) or (parts.path in ("", "/") and not parts.query):
+        return _Endpoint(value, port)
+    parts = parts._replace(scheme=parts.scheme or "http", netloc=format_endpoint(value, port or 80))
+    try:
+        return _Endpoint(value, port, str(parse_url(parts.geturl())))
+    except MalformedUrl as error:
+        raise _usage(f"Invalid target {text!r}: {error}") from error
 
 
 def _split_host(text: str) -> tuple[str, int | None]:

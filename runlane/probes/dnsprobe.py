@@ -76,7 +76,11 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         return ProbeResult()
     zone, words = _parse_zone(job), _parse_wordlist(job)
     scan = _ZoneScan(zone, job, emit)
-    coverage = {"zone": zone, "method": await scan.run(words)}
+    coverage: dict[str, object] = {}
+    if job.target.is_exact:
+        await scan.resolve_apex()
+    else:
+        coverage = {"zone": zone, "method": await scan.run(words)}
     reason, note = JobReason.INCOMPLETE if scan.problem else None, scan.problem
     if not scan.problem and not scan.has_names:
         reason, note = JobReason.UNRESOLVED, f"{zone} did not resolve. Check the spelling and the DNS server."
@@ -152,6 +156,10 @@ class _ZoneScan:
         await self._scan_names([self._zone, *self._known])
         await self._scan_names(await self._guess_names(words))
         return ["wordlist"] if copy is None else ["axfr", "wordlist"]
+
+    async def resolve_apex(self) -> None:
+        """Report only the domain itself."""
+        await self._report(self._zone, await self._lookup(self._zone, RECORD_TYPES))
 
     async def _copy_zone(self) -> ZoneTransfer | None:
         try:

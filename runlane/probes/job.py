@@ -79,6 +79,8 @@ class ProbeTarget:
     tls: bool | None = None
     known_names: tuple[str, ...] = ()
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
+    is_exact: bool = False
+    """For subdomain jobs, whether to resolve only `host`."""
     domain: str | None = None
     """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
     was_web: bool = False
@@ -201,6 +203,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         url=None if url is None else _expect_text(url, "target.url"),
         tls=tls,
         known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
+        is_exact=raw.get("is_exact") is True,
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
         was_web=raw.get("was_web") is True,
         known_urls=_expect_texts(raw.get("known_urls", []), "target.known_urls"),

@@ -21,6 +21,7 @@ from runlane.probes.resolver import DnsLookupError
 from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.tls import permissive_context, read_session
 from runlane.tools.outcomes import JobReason
+from runlane.tools.paths import select_start_urls
 from runlane.tools.urls import MalformedUrl, Url, parse_url
 
 MAX_BODY_BYTES: Final = 1024 * 1024
@@ -118,6 +119,8 @@ class WebClient:
 
     def __init__(self, job: ProbeJob) -> None:
         self.start = candidate_urls(job.target)[0]
+        self.start_urls = list(select_start_urls(job.options.texts("start_urls") or (), self.start))
+        """Further pages at which a crawl begins."""
         self.exclusions = job.options.path_exclusions()
         self._target = job.target
         self._egress = Egress(job.options)

@@ -1,4 +1,4 @@
-"""A breadth-first crawler for one website, starting from its root, robots.txt and sitemap.xml.
+"""A breadth-first crawler for one website, starting from its root, `start_urls`, robots.txt and sitemap.xml.
 
 Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form is requested
 without form data. Three kinds of URL are reported but never requested: the URLs of non-GET forms, URLs with
@@ -41,6 +41,11 @@ _LOCATION: Final = re.compile(
 )
 _ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
 _HOST: Final = re.compile(r"(?://|\\/\\/)([a-z0-9_][a-z0-9_.-]{2,252})")
+_DEFAULT_PAGE: Final = re.compile(
+    r"Welcome to (nginx|OpenResty)|Apache2 \w+ Default Page|(Apache )?HTTP Server Test Page|Test Page for "
+    r"|IIS Windows|Apache Tomcat|Caddy works"
+)
+"""The titles of the pages that web servers show until a site is deployed at their root."""
 _ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
 """The HTML attributes with which Rails, Phoenix and Yii mark links that change state."""
 
@@ -54,7 +59,12 @@ class Link:
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    has_application = False
+
     async def report(link: Link, response: WebResponse | None) -> None:
+        nonlocal has_application
+        if response and response.status not in (403, 404):
+            has_application |= not _DEFAULT_PAGE.match(response.page.title or "")
         await emit(
             {
                 "url": str(link.url),
@@ -72,7 +82,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     coverage: dict[str, object] = {"scope": client.start.origin}
     if crawler.hidden:
         coverage["inconclusive"] = sorted(crawler.hidden)
-    return web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
+    result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
+    return result if crawler.problem or has_application else replace(result, reason=JobReason.NO_APPLICATION)
 
 
 class Crawler:
@@ -98,12 +109,13 @@ class Crawler:
         self._refusal: WebResponse | None = None
 
     async def run(self) -> None:
-        level = [Link(self._start, "start")]
+        others = (Link(url, "start") for url in self._client.start_urls)
+        level = [Link(self._start, "start"), *self._take_new(others, 0)]
         for depth in range(1, MAX_DEPTH + 2):
             current, level = level, []
             for offset in range(0, len(current), _CONCURRENCY):
                 links = await self._visit(current[offset : offset + _CONCURRENCY])
-                if depth == 1:
+                if (depth, offset) == (1, 0):
                     links = await self._read_indexes() + links
                 if depth <= MAX_DEPTH:
                     level += self._take_new(links, depth)

@@ -4,6 +4,7 @@ The built-in scanners use this module to check every name and address before con
 the same rules in SQL, in `runlane.registry.policies.exclusions`. A test checks that the two agree.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -65,6 +66,15 @@ def parse_exclusion(kind: ExclusionKind, text: str) -> Exclusion:
             if text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= MAX_PORT:
                 return Exclusion(kind, str(int(text)))
             raise _invalid(kind, f"{text[:100]!r} is not a port. Use a number from 1 to {MAX_PORT}.")
+
+
+def infer_exclusion(text: str) -> Exclusion:
+    """Parse a host, `*.DOMAIN`, an address, a CIDR or `:PORT`. Raises the errors of `parse_exclusion`."""
+    if "/" in text or parse_address(text) is not None:
+        return parse_exclusion(ExclusionKind.NETWORK, text)
+    if text.startswith(":") or text.isdigit():
+        return parse_exclusion(ExclusionKind.PORT, text.removeprefix(":"))
+    return parse_exclusion(ExclusionKind.DOMAIN if text.startswith(("*.", ".")) else ExclusionKind.HOST, text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +139,8 @@ def read_denied(value: object) -> Sequence[str]:
 
 
 def _parse_name(kind: ExclusionKind, text: str) -> str:
+    if re.fullmatch(r"[\d.]+-[-\d.]*", text):  # As a host name, a range would exclude nothing.
+        raise _invalid(kind, f"Ranges like {text[:100]!r} are not supported. Use a CIDR, or single ports.")
     if parse_address(text) is not None:
         raise _invalid(
             kind, f"{text} is an IP address, not a host name. Use the kind 'network' to exclude it."

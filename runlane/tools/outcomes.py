@@ -20,6 +20,7 @@ class JobReason(StrEnum):
     BLOCKED = "blocked"  # a firewall or access rule refuses the scanner
     SERVER_ERROR = "server_error"
     TLS_REJECTED = "tls_rejected"
+    NO_APPLICATION = "no_application"  # the crawl saw only errors or a server's default page
     NO_SCREENSHOT = "no_screenshot"
     INCOMPLETE = "incomplete"  # a limit was reached, or part of the result was lost
 

@@ -1,14 +1,16 @@
 """Rules for URLs that scans must skip: unsafe links such as `/logout`, and paths that a user excluded."""
 
 import re
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Final
 from urllib.parse import unquote
 
-from runlane.tools.urls import Url
+from runlane.tools.urls import DEFAULT_PORTS, Url, parse_url
 
 MAX_EXCLUDED_PATHS: Final = 100
+MAX_START_URLS: Final = 1_000
 MAX_KNOWN_URLS: Final = 200
 """The limit on a job's `known_urls`. A list of this length may be partial."""
 
@@ -50,6 +52,19 @@ def read_excluded_paths(value: object) -> tuple[str, ...]:
         if not isinstance(glob, str) or not _GLOB.fullmatch(glob):
             raise ValueError(f"Path {glob!r:.100} must start with / or * and have at most 200 characters")
     return tuple(value)
+
+
+def select_start_urls(texts: Iterable[str], site: Url) -> Iterator[Url]:
+    """Yield the entries of the `start_urls` option that belong to a site, with the site's scheme and port.
+
+    Ports 80 and 443 count as one site, because one usually redirects to the other. `/app` also gives `/app/`.
+    """
+    for url in map(parse_url, texts):
+        is_same_port = url.port == site.port or {url.port, site.port} == set(DEFAULT_PORTS.values())
+        if url.host == site.host and is_same_port:
+            yield replace(site, path=url.path, query=url.query)
+            if re.search(r"/[^/.]+$", url.path):
+                yield replace(site, path=f"{url.path}/", query="")
 
 
 def exclusion_pattern(glob: str) -> str:

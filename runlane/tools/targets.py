@@ -29,6 +29,9 @@ from runlane.tools.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, 
 MAX_NETWORK_ADDRESSES: Final = 1024
 """The size of the largest CIDR accepted as one target."""
 
+MAX_RUN_ADDRESSES: Final = 65_536
+"""The total size of a run's CIDR targets. Each address becomes an asset."""
+
 _FORBIDDEN: Final = re.compile(r"[\x00-\x20\x7f-\xa0\u2028\u2029\ud800-\udfff]|\s")
 _URL_SYNTAX: Final = re.compile(r"://|[@\[\]?#%\\]")
 

@@ -8,6 +8,7 @@ import typer
 from runlane.cli.client import Json, get_field, load_profile, open_client
 from runlane.cli.errors import ExitCode
 from runlane.cli.options import (
+    DEFAULT_DEFINITION,
     Definition,
     Groups,
     JsonFlag,
@@ -78,7 +79,7 @@ def start(
     target: Targets = None,
     group: Groups = None,
     tag: Tags = None,
-    definition: Definition = "domain_discovery",
+    definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
     priority: Annotated[
         str, typer.Option("--priority", help="One of: critical, high, normal, low, background.")
@@ -252,7 +253,7 @@ def plan(
     target: Targets = None,
     group: Groups = None,
     tag: Tags = None,
-    definition: Definition = "domain_discovery",
+    definition: Definition = DEFAULT_DEFINITION,
     options: Options = None,
     strict: Annotated[
         bool, typer.Option("--strict", help="Exit with code 10 if a step has no available worker.")

@@ -8,9 +8,10 @@ import typer
 
 from runlane.cli.client import open_client, state_dir
 from runlane.cli.commands.local import StateDir
-from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.options import DEFAULT_DEFINITION, Allow, Definition, JsonFlag, Options
 from runlane.cli.output import escape_controls, note
 from runlane.cli.reports import download_report, infer_format, require_writable, write_report
+from runlane.core.rate import MAX_RATE
 from runlane.reports.formats import ReportFormat
 
 
@@ -22,7 +23,11 @@ def register(app: typer.Typer) -> None:
 
 def scan(
     targets: Annotated[
-        list[str], typer.Argument(metavar="TARGET...", help="Domains, addresses, CIDRs, URLs or HOST:PORT.")
+        list[str],
+        typer.Argument(
+            metavar="TARGET...",
+            help="Domains, addresses, CIDRs, URLs, HOST:PORT, a file that lists them, or - for stdin.",
+        ),
     ],
     allow: Allow = None,
     ports: Annotated[
@@ -31,6 +36,20 @@ def scan(
             "--ports", metavar="LIST", help="TCP ports, as in 22,8000-8100. Defaults to common ports."
         ),
     ] = None,
+    exact: Annotated[bool, typer.Option("--exact", help="Leave out the targets' subdomains.")] = False,
+    exclude: Annotated[
+        list[str] | None,
+        typer.Option("--exclude", help="Skip a host, *.DOMAIN, CIDR or :PORT, or a file's. Repeatable."),
+    ] = None,
+    rate: Annotated[
+        int | None,
+        typer.Option("--rate", min=1, max=MAX_RATE, help="Packets or requests per second, in total."),
+    ] = None,
+    default_logins: Annotated[
+        bool, typer.Option("--default-logins", help="Try vendors' default passwords. May lock accounts.")
+    ] = False,
+    definition: Definition = DEFAULT_DEFINITION,
+    options: Options = None,
     resolver: Annotated[
         str | None, typer.Option("--resolver", metavar="ADDR", help="DNS server, as IP or IP:PORT.")
     ] = None,
@@ -64,6 +83,12 @@ def scan(
         allow=allow or (),
         ports=ports or (),
         resolver=resolver,
+        exact=exact,
+        exclude=exclude or (),
+        rate_per_s=rate,
+        definition=definition,
+        options=options or (),
+        default_logins=default_logins,
         reports=reports or (),
         fail_on=fail_on,
     )

@@ -6,6 +6,7 @@ import typer
 
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.options import (
+    DEFAULT_DEFINITION,
     Definition,
     Groups,
     JsonFlag,
@@ -52,7 +53,7 @@ def create(
     target: Targets = None,
     group: Groups = None,
     tag: Tags = None,
-    definition: Definition = "domain_discovery",
+    definition: Definition = DEFAULT_DEFINITION,
     cron: Annotated[
         str | None, typer.Option("--cron", help="Five-field cron expression, or a shortcut such as @daily.")
     ] = None,

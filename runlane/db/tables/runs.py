@@ -34,6 +34,9 @@ job_histories = table(
     required("trigger", sa.Text, default="'request'"),
     nullable("rerun_of", sa.Uuid),
     required("hops", sa.Integer, default="0"),
+    required("exclusions", JSONB, default="'[]'"),  # Objects with a kind and a value, for this run only.
+    nullable("rate_per_s", sa.Integer),  # A rate limit for this run only.
+    required("is_exact", sa.Boolean, default="false"),  # Subdomains of the targets are not scanned.
     required("priority", sa.SmallInteger, default="2"),
     nullable("created_by", sa.Text),
     nullable("blocked_reason", sa.Text),

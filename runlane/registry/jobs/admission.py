@@ -39,6 +39,14 @@ from runlane.tools.targets import TargetKind
 CHUNK_SIZE: Final = 1_000
 """The number of targets, assets or services that one transaction creates assets or jobs for."""
 
+CHUNK_ASSETS: Final = 4_096
+"""The number of assets after which one transaction prepares no further CIDR target."""
+
+CIDR_SIZE: Final = (
+    "1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))"
+)
+"""SQL for the number of addresses in the `value` of a CIDR target."""
+
 MAX_ADDRESSES: Final = 16
 """Addresses of each IP version that are scanned per asset."""
 
@@ -54,10 +62,16 @@ def is_unprepared_sql(run: str) -> str:
 
 def _mark_prepared_sql(selection: str) -> str:
     return f"""
-WITH chosen AS MATERIALIZED ({selection})
+WITH selected AS MATERIALIZED ({selection}), chosen AS MATERIALIZED (
+  SELECT s.target_id, coalesce(sum(t.size) OVER (ORDER BY s.target_id), 0) AS assets FROM selected s
+  LEFT JOIN LATERAL (
+    SELECT {CIDR_SIZE} AS size FROM targets, run_targets
+    WHERE id = s.target_id AND kind = 'cidr' AND (run_id, target_id) = ($1, s.target_id) AND is_new OFFSET 0
+  ) t ON true
+)
 UPDATE run_targets r SET is_new = false
 FROM chosen
-WHERE r.run_id = $1 AND r.target_id = chosen.target_id AND r.is_new
+WHERE r.run_id = $1 AND r.target_id = chosen.target_id AND r.is_new AND chosen.assets <= $3
 RETURNING r.target_id, r.workspace_id
 """
 
@@ -66,6 +80,7 @@ _PREPARE_CHUNK: Final = _mark_prepared_sql(
     "SELECT target_id FROM run_targets WHERE run_id = $1 AND is_new ORDER BY target_id LIMIT $2 FOR UPDATE"
 )
 _PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_id")
+_HAS_UNPREPARED: Final = "SELECT bool_or(is_new) FROM run_targets WHERE run_id = $1 AND target_id = ANY($2)"
 
 
 async def prepare_targets(conn: Connection, run_id: UUID) -> int:
@@ -77,7 +92,7 @@ async def prepare_targets(conn: Connection, run_id: UUID) -> int:
 
 
 async def _prepare(conn: Connection, run_id: UUID, statement: str, selection: object) -> int:
-    rows = await conn.fetch(statement, run_id, selection)
+    rows = await conn.fetch(statement, run_id, selection, CHUNK_ASSETS)
     if rows:
         targets = sorted(row["target_id"] for row in rows)
         workspace_id = rows[0]["workspace_id"]
@@ -110,7 +125,7 @@ _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
        t.fans_out, t.toolset, t.category, t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
-       {exclusions.exists_sql("s.workspace_id")} AS has_exclusions,
+       {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
@@ -126,7 +141,8 @@ JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL"""
 # A target's own name is tried even if it is gone, so that the run reports why it was not scanned.
 _ASSETS = f"""{_TARGETS}
 JOIN assets a ON a.workspace_id = r.workspace_id AND a.target_id = r.target_id
-  AND a.enabled AND (a.gone_at IS NULL OR a.is_primary)"""
+  AND a.enabled AND (a.gone_at IS NULL OR a.is_primary)
+  AND (a.is_primary OR t.kind = 'cidr' OR NOT (SELECT is_exact FROM job_histories WHERE id = $1))"""
 
 _OPEN_SERVICES = f"""{_ASSETS}
 JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
@@ -219,7 +235,10 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     after = step["admit_cursor"] or _START_CURSOR
     subjects = await conn.fetch(_SUBJECTS[step["fans_out"]], run_id, step["scope_as_of"], after, CHUNK_SIZE)
     if step["is_unprepared"]:
-        await _prepare(conn, run_id, _PREPARE_BY_ID, [subject["target_id"] for subject in subjects])
+        target_ids = [subject["target_id"] for subject in subjects]
+        await _prepare(conn, run_id, _PREPARE_BY_ID, target_ids)
+        if await conn.fetchval(_HAS_UNPREPARED, run_id, target_ids):
+            return AdmissionResult(0, is_done=False)
     created = await _insert(conn, step, subjects) if subjects else []
     # The first claim wakes the relay. Waking it now would delay that claim.
     await outbox.insert(conn, _build_created_events(step, created), notify=False)

@@ -100,9 +100,10 @@ SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_i
          AS allowed_networks, w.network_id,
        EXISTS (SELECT FROM limits l
                WHERE {concurrency.covers_sql("d.workspace_id", "t.toolset")}) AS is_limited,
-       {exclusions.exists_sql("d.workspace_id")} AS has_exclusions,
+       {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
-       {rate_limits.applies_sql("d.workspace_id", "s.tool_id")} AS has_rates, d.id
+       {rate_limits.applies_sql("d.workspace_id", "d.run_id", "s.tool_id")} AS has_rates, d.id,
+       (SELECT h.is_exact FROM job_histories h WHERE h.id = d.run_id) AS is_exact
 FROM dispatches d
 JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
 JOIN tools t ON t.id = s.tool_id
@@ -118,7 +119,7 @@ WITH batch AS MATERIALIZED (
   SELECT s.tool_id, w.network_id, w.workspace_id = d.workspace_id AS is_own,
          w.scope = 'shared' AND ws.allow_shared AS is_shared,
          {pauses.exists_sql("d.workspace_id")} AS has_pauses,
-         {exclusions.exists_sql("d.workspace_id")} AS has_exclusions
+         {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions
   FROM dispatches d
   JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
   JOIN tools t ON t.id = s.tool_id
@@ -323,7 +324,9 @@ async def _build_result(
     denied: Mapping[UUID | None, list[str]] = {}
     if context["has_exclusions"]:
         target_ids = [row["target_id"] for row in rows]
-        denied = await exclusions.get_deny_lists(conn, context["workspace_id"], target_ids, network_id)
+        denied = await exclusions.get_deny_lists(
+            conn, context["workspace_id"], rows[0]["run_id"], target_ids, network_id
+        )
     options = {
         **context["config"],
         "allow": [str(network) for network in (*context["allowed_networks"], *context["cidrs"])],
@@ -342,6 +345,8 @@ async def _build_result(
             spec["deny"] = denied[row["target_id"]]
         if row["target_id"] in known:
             spec["known_names"] = known[row["target_id"]]
+        if context["is_exact"]:
+            spec |= {"is_exact": True, "domain": None}
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))

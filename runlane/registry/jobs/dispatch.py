@@ -56,7 +56,7 @@ time, so that the job that crashes workers is identified and the others finish.
 
 _ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}
     AND dispatch_id IS NULL AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
-    AND (target_id = ANY($5::uuid[]) OR network_id = ANY($5)) IS NOT TRUE"""
+    AND (target_id = ANY($5::uuid[]) OR network_id = ANY($5) OR run_id = ANY($5)) IS NOT TRUE"""
 
 _COUNT_DUE = f"""
 SELECT count(*) FROM (
@@ -68,7 +68,7 @@ SELECT count(*) FROM (
 """
 
 _SELECT_DUE = f"""
-SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, target_id, network_id FROM jobs
+SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, run_id, target_id, network_id FROM jobs
 WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT $6
@@ -403,7 +403,7 @@ class BatchSelector:
         - `$1`, `$2`: the run id and step id.
         - `$3`: true if no worker is online, which turns off the filter on `$4`.
         - `$4`: the ids of the networks that the online workers serve. Jobs in other networks are left out.
-        - `$5`: the ids of the targets and networks whose rate limit is used up. Their jobs are left out.
+        - `$5`: the targets, networks and runs whose rate limit is used up. Their jobs are left out.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
@@ -461,7 +461,7 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
                AND d.closed_at IS NULL) AS queues,
        EXISTS (SELECT FROM limits l
                WHERE {concurrency.covers_sql("s.workspace_id", "t.toolset")}) AS is_limited,
-       {rate_limits.applies_sql("s.workspace_id", "s.tool_id")} AS has_rates,
+       {rate_limits.applies_sql("s.workspace_id", "s.run_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id
                  AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_workspace_only,

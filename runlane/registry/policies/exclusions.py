@@ -16,17 +16,23 @@ from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
 from runlane.tools.exclusions import Exclusion, ExclusionKind
 
+_RUN_EXCLUSIONS: Final = "job_histories run, jsonb_to_recordset(run.exclusions) AS x (kind text, value text)"
+
 
 def covers_sql(job: str) -> str:
     """Build a SQL condition that is true if an exclusion applies to a job.
 
     The query must alias the exclusions table as `x`. `job` is its alias for the jobs table.
     """
-    host, address = f"{job}.spec ->> 'host'", f"{job}.spec ->> 'address'"
     return f"""(x.workspace_id IS NULL OR x.workspace_id = {job}.workspace_id)
   AND (x.target_id IS NULL OR x.target_id = {job}.target_id)
   AND (x.network_id IS NULL OR x.network_id = {job}.network_id)
-  AND CASE x.kind
+  AND {_matches_sql(job)}"""
+
+
+def _matches_sql(job: str) -> str:
+    host, address = f"{job}.spec ->> 'host'", f"{job}.spec ->> 'address'"
+    return f"""CASE x.kind
         WHEN '{ExclusionKind.PORT}' THEN {job}.spec ->> 'port' = x.value
         WHEN '{ExclusionKind.NETWORK}' THEN runlane_is_in_network({host}, x.value)
                                             OR runlane_is_in_network({address}, x.value)
@@ -39,12 +45,14 @@ def is_excluded_sql(job: str) -> str:
 
     `job` is the alias of the jobs table.
     """
-    return f"EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})"
+    return f"""(EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})
+  OR EXISTS (SELECT FROM {_RUN_EXCLUSIONS} WHERE run.id = {job}.run_id AND {_matches_sql(job)}))"""
 
 
-def exists_sql(workspace: str) -> str:
-    """Build a SQL condition for whether the workspace has an exclusion or a platform-wide one exists."""
-    return f"EXISTS (SELECT FROM exclusions x WHERE x.workspace_id IS NULL OR x.workspace_id = {workspace})"
+def exists_sql(workspace: str, run: str) -> str:
+    """Build a SQL condition for whether the platform, the workspace or the run has an exclusion."""
+    return f"""(EXISTS (SELECT FROM exclusions x WHERE x.workspace_id IS NULL OR x.workspace_id = {workspace})
+  OR (SELECT run.exclusions <> '[]' FROM job_histories run WHERE run.id = {run}))"""
 
 
 def _skip_sql(selection: str, lock: str = "FOR UPDATE") -> str:
@@ -70,10 +78,11 @@ _SKIP_DISPATCHED: Final = _skip_sql(
     f"dispatch_id = $1 AND completed_at IS NULL AND {is_excluded_sql('jobs')}", "FOR UPDATE SKIP LOCKED"
 )
 
-_DENIED: Final = """
+_DENIED: Final = f"""
 SELECT kind, value, target_id FROM exclusions
 WHERE (workspace_id IS NULL OR workspace_id = $1) AND (target_id IS NULL OR target_id = ANY($2::uuid[]))
   AND (network_id IS NULL OR network_id = $3)
+UNION SELECT x.kind, x.value, NULL FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
 ORDER BY kind, value
 """
 
@@ -98,7 +107,7 @@ async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
 
 
 async def get_deny_lists(
-    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
+    conn: Connection, workspace_id: UUID, run_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
     """Return the hosts, networks and ports that tools must not scan, as one list per target id.
 
@@ -108,7 +117,7 @@ async def get_deny_lists(
     `network_id` is the internal network that all the targets are in, or None if they are not in one.
     """
     deny_lists: dict[UUID | None, list[str]] = {}
-    for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id):
+    for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id, run_id):
         exclusion = Exclusion(ExclusionKind(row["kind"]), row["value"])
         deny_lists.setdefault(row["target_id"], []).append(exclusion.text)
     return deny_lists

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Rate limits: caps on packets or requests per second for a target, network or workspace.
+"""Rate limits: caps on packets or requests per second for a target, network, run or workspace.
 
 A limit applies across all workers. When a worker claims a job, the job is granted a share of the limit, such
 as 100 of 1,000 packets per second. The claims of one workspace are serialized. A job keeps its share until
@@ -67,7 +67,8 @@ WHERE r.workspace_id IS NULL
    OR (r.workspace_id = $1 AND r.target_id IN (SELECT rt.target_id FROM run_targets rt WHERE rt.run_id = $2))
    OR (r.workspace_id = $1 AND r.network_id IN (
          SELECT t.network_id FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = $2))
-ORDER BY r.per_second LIMIT 1
+UNION ALL SELECT rate_per_s FROM job_histories WHERE workspace_id = $1 AND id = $2
+ORDER BY per_second LIMIT 1
 """
 
 
@@ -275,14 +276,15 @@ async def wait_for_rates(conn: Connection, workspace_id: UUID, step: StepKey, ke
     await conn.execute(_SET_WAITERS, workspace_id, *step, sorted(keys))
 
 
-def applies_sql(workspace: str, tool: str) -> str:
-    """Build a SQL condition for whether a workspace has rate limits and a tool is subject to them.
+def applies_sql(workspace: str, run: str, tool: str) -> str:
+    """Build a SQL condition for whether a workspace or run has rate limits and a tool is subject to them.
 
-    Both arguments are SQL expressions.
+    The arguments are SQL expressions.
     """
     silent = ", ".join(f"'{name}'" for name in sorted(PASSIVE_TOOLS))
     return f"""({tool} NOT IN ({silent})
-       AND EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace}))"""
+       AND (EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace})
+            OR (SELECT run.rate_per_s IS NOT NULL FROM job_histories run WHERE run.id = {run})))"""
 
 
 _IS_ACTIVE: Final = f"""(a.ended_at IS NULL OR a.outcome IN ('lost', 'released', 'cancelled')
@@ -296,21 +298,24 @@ WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_ATT
 """
 
 _RATES: Final = """
-SELECT target_id, network_id, workspace_id, per_second FROM rates
+SELECT coalesce(target_id, network_id, workspace_id) AS key, target_id, per_second FROM rates
 WHERE workspace_id = $1 OR workspace_id IS NULL
+UNION ALL SELECT id, NULL, rate_per_s FROM job_histories
+WHERE workspace_id = $1 AND closed_at IS NULL AND rate_per_s IS NOT NULL
 """
 
 _USED: Final = f"""
-SELECT s.target_id, s.network_id, sum(s.per_second)::int AS used
+SELECT s.target_id, s.network_id, (SELECT j.run_id FROM jobs j WHERE j.id = s.job_id) AS run_id,
+  sum(s.per_second)::int AS used
 FROM rate_shares s JOIN job_attempts a ON {_ATTEMPT}
 WHERE s.workspace_id = $1 AND {_IS_ACTIVE}
-GROUP BY 1, 2
+GROUP BY 1, 2, 3
 """
 
 # Dispatched but unclaimed jobs will need a share, unless they have no live worker. For a step with a
 # reservation ($2, $3), the jobs of other steps do not count because they will be granted none.
 _UNCLAIMED: Final = f"""
-SELECT j.target_id, j.network_id, count(*)::int AS jobs
+SELECT j.target_id, j.network_id, j.run_id, count(*)::int AS jobs
 FROM dispatches d
 JOIN jobs j ON j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
 WHERE d.workspace_id = $1 AND d.closed_at IS NULL
@@ -318,7 +323,7 @@ WHERE d.workspace_id = $1 AND d.closed_at IS NULL
   AND EXISTS (SELECT FROM workers w
               WHERE w.status = 'online' AND w.deleted_at IS NULL AND j.toolset = ANY(w.toolsets)
                 AND (w.workspace_id = d.workspace_id OR w.scope = 'shared'))
-GROUP BY 1, 2
+GROUP BY 1, 2, 3
 """
 
 _CONFIG: Final = "SELECT config FROM run_steps WHERE run_id = $1 AND step_id = $2"
@@ -360,6 +365,7 @@ ORDER BY h.id
 _NAMES: Final = """
 SELECT id, value AS name FROM targets WHERE workspace_id = $1 AND id = ANY($2::uuid[])
 UNION ALL SELECT id, name FROM internal_networks WHERE workspace_id = $1 AND id = ANY($2::uuid[])
+UNION ALL SELECT id, format('run %L', name) FROM job_histories WHERE workspace_id = $1 AND id = ANY($2)
 """
 
 
@@ -378,7 +384,7 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return a job's target id, network id and workspace id, which are the keys of its limits in `rates`.
+        """Return a job's target, network, run and workspace ids, which are the keys of its limits in `rates`.
 
         Side effect: if the target is not yet in `rates`, it is added with the platform's default limit, if
         any.
@@ -386,7 +392,7 @@ class RateCapacity:
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
             self.rates.setdefault(target_id, RateBudget(self.per_target))
-        return [target_id, job["network_id"], self.workspace_id]
+        return [target_id, job["network_id"], job["run_id"], self.workspace_id]
 
     def apply_reservation(self) -> None:
         """Treat rate limits as fully used if they are reserved for another step that has waited too long."""
@@ -439,12 +445,10 @@ async def get_capacity(
         capacity.reservation = await find_reservation(conn, workspace_id, step)
     target_ids: list[UUID] = []
     for row in await conn.fetch(_RATES, workspace_id):
-        if row["workspace_id"] is None:
+        if row["key"] is None:
             capacity.per_target = row["per_second"]
         else:
-            capacity.rates[row["target_id"] or row["network_id"] or workspace_id] = RateBudget(
-                row["per_second"]
-            )
+            capacity.rates[row["key"]] = RateBudget(row["per_second"])
             target_ids += [row["target_id"]] if row["target_id"] else []
     for target_id in target_ids if capacity.per_target else ():
         rate = capacity.rates[target_id]
@@ -555,8 +559,8 @@ async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:
-    """Return the usage of each exhausted rate limit, by target, network or workspace id."""
-    if not await query.exists(conn, rates, _applies_to(workspace_id)):
+    """Return the usage of each exhausted rate limit, by target, network, run or workspace id."""
+    if await conn.fetchrow(_RATES, workspace_id) is None:
         return {}
     capacity = await get_capacity(conn, workspace_id, next(iter(RATE_LIMITED_TOOLS)), count_unclaimed=False)
     exhausted = capacity.exhausted_keys()

@@ -110,7 +110,7 @@ WITH waiting AS ({{waiting}} {{group}})
 SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run_status,
        statement_timestamp() AS as_of, w.allow_shared, n.name AS network,
        coalesce(g.jobs, 0) AS jobs, g.network_id, g.has_target, g.is_queued, g.due_at, g.failures,
-       g.task_queue, g.queued_at, g.workspace_workers_only, g.full_target_id,
+       g.task_queue, g.queued_at, g.workspace_workers_only, g.full_target_id, s.run_id,
        g.is_suspect AND NOT g.is_queued AND EXISTS (
          SELECT 1 FROM jobs o
          WHERE o.workspace_id = s.workspace_id AND o.toolset = t.toolset AND o.completed_at IS NULL
@@ -263,7 +263,7 @@ class _ToolsetPolicies:
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
         """Return the rate limits that delay the pending jobs in `row` because they have no capacity left."""
-        keys = {row["full_target_id"], row["network_id"], self.workspace_id}
+        keys = {row["full_target_id"], row["network_id"], row["run_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:

@@ -41,6 +41,9 @@ class LockedRun:
     priority: int
     definition: dict[str, object]
     project_id: UUID | None
+    exclusions: list[dict[str, str]]
+    rate_per_s: int | None
+    is_exact: bool
 
     def require_open(self) -> None:
         """Raise the error `run.closed` if the run has ended."""

@@ -35,6 +35,7 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.SERVER_ERROR: "The server returned errors",
     JobReason.BLOCKED: "A firewall or access rule refused the scanner",
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
+    JobReason.NO_APPLICATION: "No application was found. If it is under a path, scan that URL",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
     JobReason.INCOMPLETE: "The result is incomplete",
     OUT_OF_SCOPE: "Excluded, or outside the allowed networks",
@@ -142,7 +143,7 @@ _LATE_NAMES: Final = f"""
 SELECT s.step_id, count(*) AS jobs, (array_agg(a.value ORDER BY a.value))[:$3] AS names
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
-JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}'
+JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
 JOIN run_targets r ON r.run_id = s.run_id
 JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of

@@ -48,6 +48,7 @@ from runlane.registry.runs.lookups import JobSnapshot, LockedRun, is_step, lock_
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import RELAY_DELAY_S, StartRun, open_root_steps, write_run
 from runlane.registry.targets.selection import source_from_run
+from runlane.tools.exclusions import Exclusion, ExclusionKind
 
 CAUSE: Final = "rerun"
 """The `jobs.cause` and `job_histories.trigger` of a rerun that a user requested."""
@@ -351,6 +352,9 @@ async def _copy_run(
         project_id=run.project_id,
         trigger=CAUSE,
         rerun_of=run.id,
+        exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in run.exclusions],
+        rate_per_s=run.rate_per_s,
+        is_exact=run.is_exact,
     )
     run_id = await write_run(conn, start, merge_only=merge_only)
     await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)

@@ -5,7 +5,7 @@ start the run's Temporal workflow.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -36,11 +36,11 @@ from runlane.registry.targets.selection import (
     find_missing_targets,
     source_from_selection,
 )
+from runlane.tools.exclusions import Exclusion, infer_exclusion
+from runlane.tools.targets import MAX_RUN_ADDRESSES
 
 NO_TARGET: Final = "run.no_target"
 MAX_TARGETS: Final = 100_000
-MAX_ADDRESSES: Final = 16_384
-"""The total size of a run's CIDR targets. Each address becomes an asset."""
 
 MAX_INLINE_JOBS: Final = 1_000
 """Number of jobs that the start request creates before it leaves the rest to the workflow."""
@@ -71,6 +71,9 @@ class RunRequest:
     created_by: str
     groups: Sequence[str] = ()
     tags: Sequence[str] = ()
+    exclude: Sequence[str] = ()
+    rate_per_s: int | None = None
+    exact: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +97,11 @@ class StartRun:
     source: TargetSource | None = None
     """The query that selects the targets. Defaults to `target_ids`."""
     rerun_of: UUID | None = None
+    exclusions: Sequence[Exclusion] = ()
+    """These and `rate_per_s` apply to this run only, in addition to the workspace's."""
+    rate_per_s: int | None = None
+    is_exact: bool = False
+    """Whether to leave out the subdomains of the targets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,9 +129,7 @@ WITH {cte}chosen AS MATERIALIZED (
     OFFSET 0)
   FROM chosen c
 )
-SELECT count(*), coalesce(sum(
-  1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))
-) FILTER (WHERE kind = 'cidr'), 0),
+SELECT count(*), coalesce(sum({cidr_size}) FILTER (WHERE kind = 'cidr'), 0),
   ARRAY(SELECT unnest({explicit_ids}::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
 FROM chosen
 """
@@ -145,7 +151,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     The request's tool options are then applied to the definition.
 
     Raises:
-        Invalid: `definition.*` if the definition or an option is invalid.
+        Invalid: `definition.*` if the definition or an option is invalid; `exclusion.*`.
         NotFound: `group.not_found`.
     """
     groups = await find_groups(conn, request.workspace_id, request.groups)
@@ -160,6 +166,9 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
         source=source_from_selection(TargetSelection(request.targets, groups, request.tags)),
+        exclusions=[infer_exclusion(text) for text in request.exclude],
+        rate_per_s=request.rate_per_s,
+        is_exact=request.exact,
     )
 
 
@@ -205,6 +214,9 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
         hops=request.hops,
         project_id=request.project_id,
         rerun_of=request.rerun_of,
+        exclusions=[asdict(each) for each in request.exclusions],
+        rate_per_s=request.rate_per_s,
+        is_exact=request.is_exact,
     )
     run_id: UUID = await query.fetch_value(conn, statement.returning(job_histories.c.id))
     await _write_targets(conn, run_id, request)
@@ -270,7 +282,11 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     cte = f"dequeued AS ({source.cte}), " if source.cte else ""
     values = (request.workspace_id, run_id, *source.values, request.target_ids)
     statement = _INSERT_TARGETS.format(
-        cte=cte, query=source.query, limit=MAX_TARGETS, explicit_ids=f"${len(values)}"
+        cte=cte,
+        query=source.query,
+        limit=MAX_TARGETS,
+        cidr_size=admission.CIDR_SIZE,
+        explicit_ids=f"${len(values)}",
     )
     ((count, addresses, unselected),) = await conn.fetch(statement, *values)
     # An existing target is also unselected if the limit cut it off.
@@ -282,10 +298,10 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     if count > MAX_TARGETS:
         detail = f"The run has more than {MAX_TARGETS} targets. Split it into several runs."
         raise Invalid(detail, code="run.too_large", fields={"targets": detail})
-    if addresses > MAX_ADDRESSES:
+    if addresses > MAX_RUN_ADDRESSES:
         detail = (
             f"The run's CIDR targets contain {addresses} addresses. "
-            f"Split them into runs of at most {MAX_ADDRESSES} addresses."
+            f"Split them into runs of at most {MAX_RUN_ADDRESSES} addresses."
         )
         raise Invalid(detail, code="run.too_large", fields={"targets": detail})
     await admission.prepare_targets(conn, run_id)

@@ -11,9 +11,11 @@ from runlane.core.errors import Invalid, NotFound
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs import admission
 from runlane.registry.runs import start
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartedRun, StartRun, start_run
+from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.integration
 
@@ -85,19 +87,36 @@ async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id:
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     rows = await pool.fetch(
         """INSERT INTO targets (workspace_id, kind, value)
-           SELECT $1, 'cidr', '10.' || n || '.0.0/22' FROM generate_series(1, 17) n RETURNING id""",
+           SELECT $1, 'cidr', '10.' || n || '.0.0/22' FROM generate_series(1, 65) n RETURNING id""",
         workspace_id,
     )
     targets = [row["id"] for row in rows]
 
     async with pool.acquire() as conn, conn.transaction():
-        await start_run(conn, StartRun(workspace_id, definition, targets[:16], "test"))
+        await start_run(conn, StartRun(workspace_id, definition, targets[:64], "test"))
     with pytest.raises(Invalid) as rejected:
         async with pool.acquire() as conn, conn.transaction():
             await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
 
     assert rejected.value.code == "run.too_large"
-    assert await pool.fetchval("SELECT count(*) FROM assets") == start.MAX_ADDRESSES
+    assert await pool.fetchval("SELECT count(*) FROM assets") == 2 * admission.CHUNK_ASSETS
+
+
+@pytest.mark.parametrize(("tool", "jobs"), [("dnsprobe", 5), ("portprobe", 20)])
+async def test_networks_become_assets_in_chunks(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, tool: str, jobs: int
+) -> None:
+    monkeypatch.setattr(admission, "CHUNK_ASSETS", 4)
+    definition = parse_definition({"name": "test", "jobs": {"only": {"run": tool}}})
+    async with pool.acquire() as conn, conn.transaction():
+        targets = [await insert_target(conn, workspace_id, "cidr", f"10.{n}.0.0/30") for n in range(5)]
+        run_id = (await start_run(conn, StartRun(workspace_id, definition, targets, "test"))).run_id
+        assert await conn.fetchval("SELECT count(*) FROM assets") == 8
+        while not (await admission.admit_chunk(conn, run_id, "only")).is_done:
+            pass
+
+    assert await pool.fetchval("SELECT count(*) FROM assets") == 20
+    assert await pool.fetchval("SELECT count(*) FROM jobs") == jobs
 
 
 @pytest.mark.parametrize(("unknown", "code"), [([], "run.too_large"), ([UUID(int=1)], "target.not_found")])

@@ -1,11 +1,14 @@
 """Arguments and exit codes of `runlane scan`, and the cells of its CSV reports."""
 
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
 
 import pytest
 
 from runlane.cli.client import Json
-from runlane.cli.errors import ExitCode
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.output import Column
+from runlane.cli.reports import _group_equal
 from runlane.cli.scan import exit_code
 from runlane.cli.scan_request import parse_request
 from runlane.core.csv_cells import csv_cell
@@ -17,6 +20,7 @@ from tests.support.cli import run_cli
     [
         ("Shop.Example.test.", ["shop.example.test"], "22"),
         ("https://a.test:8443/login?next=a,b#c", ["a.test"], "22,8443"),
+        ("https://a.test", ["a.test"], "22,443"),
         ("a.test/admin", ["a.test"], "22"),
         ("a.test:81,b.test,A.test", ["a.test", "b.test"], "22,81"),
         ("localhost:3000", ["127.0.0.1"], "22,3000"),
@@ -29,7 +33,65 @@ from tests.support.cli import run_cli
 def test_targets_are_normalized(text: str, targets: list[str], ports: str) -> None:
     request = parse_request([text], ports=["22"])
 
-    assert (request.targets, request.config) == (targets, {"ports": {"ports": ports}})
+    assert (request.targets, request.config["ports"]) == (targets, {"ports": ports})
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        ("https://A.test:8443/login?next=a,b#c", "https://a.test:8443/login?next=a,b"),
+        ("a.test/robots.txt", "http://a.test/robots.txt"),
+        ("localhost:3000/app/", "http://127.0.0.1:3000/app/"),
+        ("https://[::1]/app", "https://[::1]/app"),
+    ],
+)
+def test_path_becomes_a_start_url(text: str, url: str) -> None:
+    assert parse_request([text]).config["*"] == {"start_urls": [url]}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_targets_are_read_from_a_file_and_stdin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.stdin", TextIOWrapper(BytesIO(b"c.test\na.test")))
+    Path("hosts").write_text("# Shop\r\na.test, b.test # old\r\n\r\n10.0.0.0/30\r\n", encoding)
+
+    assert parse_request(["hosts", "-"]).targets == ["a.test", "b.test", "10.0.0.0/30", "c.test"]
+
+
+@pytest.mark.parametrize(("text", "message"), [("a.test\n10.0.0.300", "Line 2 .*300"), ("# x", "no entries")])
+def test_invalid_target_file_is_refused(tmp_path: Path, text: str, message: str) -> None:
+    (tmp_path / "hosts").write_text(text)
+
+    with pytest.raises(CommandError, match=message):
+        parse_request([str(tmp_path / "hosts")])
+
+
+def test_large_network_is_split() -> None:
+    assert parse_request(["10.1.0.0/16"]).targets == [f"10.1.{n}.0/22" for n in range(0, 256, 4)]
+
+
+def test_exclusions_are_recognized_by_their_form() -> None:
+    request = parse_request(["a.test"], exclude=["B.a.test,*.c.test", "::1", "10.0.0.0/8", ":22", "23"])
+
+    assert request.scope["exclude"] == ["b.a.test", ".c.test", "::1/128", "10.0.0.0/8", ":22", ":23"]
+
+
+@pytest.mark.parametrize("text", ["10.0.0.1-20", "80-90", "a.test:22", "https://a.test/", "10.0.0.*", ""])
+def test_exclusion_that_would_match_nothing_is_refused(text: str) -> None:
+    with pytest.raises(CommandError, match="Invalid --exclude"):
+        parse_request(["a.test"], exclude=[text])
+
+
+def test_equal_rows_are_grouped() -> None:
+    rows: list[Json] = [{"name": name, "host": f"h{number}"} for number, name in enumerate("abaaaba")]
+
+    assert _group_equal(rows, [Column("NAME", "name"), Column("HOST", "host")], "host") == [
+        {"name": "a", "host": "h0, h2, h3 and 2 more"},
+        {"name": "b", "host": "h1"},
+        {"name": "b", "host": "h5"},
+    ]
 
 
 @pytest.mark.parametrize(
@@ -44,7 +106,8 @@ def test_resolver_port_is_optional(text: str, resolver: str) -> None:
     [
         ("10.0.0.5/24", "Use 10.0.0.0/24"),
         ("10.0.0.0/33", "invalid prefix length"),
-        ("10.0.0.0/8", "more than 1024 addresses"),
+        ("10.0.0.0/8", "more than 65536 addresses"),
+        ("targets.txt", "Cannot read targets.txt"),
         ("10.0.0.300", "10.0.0.300"),
         ("10.0.0.1-20", "not supported. Use a CIDR"),
         ("a.test/24", "needs an IP address"),

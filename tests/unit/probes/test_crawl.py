@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from runlane.probes import webcrawl
+from runlane.probes import webcheck, webcrawl
 from runlane.probes.job import EgressDenied
 from runlane.probes.responses import WebResponse
 from runlane.probes.webcrawl import find_links
@@ -192,3 +192,26 @@ async def test_forbidden_site_is_not_contacted() -> None:
 )
 def test_references_are_resolved_as_in_browsers(body: str, expected: list[tuple[str, str]]) -> None:
     assert links(body) == expected
+
+
+@pytest.mark.parametrize("path", ["/app/", "/app", "/app/login.php?next=1"])
+async def test_application_under_a_start_url_is_checked(path: str) -> None:
+    secrets = Reply(b"APP_ENV=production\nDB_PASSWORD=invented\n", headers={"Content-Type": "text/plain"})
+    async with serve_http(site({path: "app", "/app/.env": secrets})) as server:
+        origin = f"http://app.test:{server.port}"
+        start_urls = [origin + path, f"http://other.test:{server.port}/other", "http://app.test:1/other"]
+        found, done = await crawl(server, start_urls=start_urls)
+        target = {"host": "app.test", "address": server.host, "port": server.port, "url": f"{origin}/"}
+        findings, _ = await run_job(webcheck.run_job, target, start_urls=start_urls)
+
+    assert (found[path].status, done.reason) == (200, None)
+    assert "/other" not in found
+    assert f"{origin}/app/.env" in [finding["url"] for finding in findings]
+
+
+@pytest.mark.parametrize("pages", [{}, {"/": "<title>Welcome to nginx!</title>"}])
+async def test_site_without_a_visible_application_is_reported(pages: dict[str, str]) -> None:
+    async with serve_http(site(pages)) as server:
+        _, done = await crawl(server)
+
+    assert (done.reason, done.complete) == ("no_application", True)

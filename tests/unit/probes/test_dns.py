@@ -269,3 +269,12 @@ def test_default_words_are_distinct_labels() -> None:
 )
 def test_delegation_covers_its_name_and_subdomains(name: str, expected: bool) -> None:
     assert resolver.is_below_any(name, frozenset({"dev.lab.test"})) is expected
+
+
+async def test_exact_target_is_only_resolved() -> None:
+    target = {"host": "lab.test", "kind": "domain", "is_exact": True, "known_names": ["www.lab.test"]}
+    async with serve_dns(ZONE) as server:
+        records, done = await run_job(dnsprobe.run_job, target, resolver=server.address)
+
+    assert [record["name"] for record in records] == ["lab.test"]
+    assert done.coverage == {}
