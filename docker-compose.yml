@@ -168,6 +168,8 @@ services:
       POSTGRES_SEEDS: postgres
       POSTGRES_USER: temporal
       BIND_ON_IP: 0.0.0.0
+      # Temporal has no authorizer here. Scan workers reach it only through the gateway.
+      TEMPORAL_ALLOW_NO_AUTH: "true"
       # Cannot be changed once there is data.
       NUM_HISTORY_SHARDS: "512"
       LOG_LEVEL: warn

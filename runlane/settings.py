@@ -50,6 +50,7 @@ from runlane.db.urls import parse_url
 from runlane.events.redaction.scrub import Redaction
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
+from runlane.tools import DEFAULT_SLOTS
 from runlane.work.kinds import (
     EXTRACTION_SLOTS,
     ITEM_TIMEOUT,
@@ -251,7 +252,7 @@ class Settings(BaseSettings):
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
     worker_toolsets: ToolsetList = Field(
-        "probe=8,subfinder=2,naabu=2,httpx=2,nuclei=2,katana=2,nmap=2,browser=1,container=2",
+        ",".join(f"{toolset}={slots}" for toolset, slots in DEFAULT_SLOTS.items()),
         description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
         "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
     )

@@ -108,7 +108,8 @@ async def _run(options: DemoOptions) -> bool:
             print_json(asdict(result))
         if options.keep_running:
             await print_console_link(platform)
-            note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
+            if platform.profile.temporal_ui_url:
+                note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
             note(f"Running until Ctrl-C. To use the CLI, set RUNLANE_STATE_DIR={options.state_dir}")
             await stop_requested()
     return result.succeeded

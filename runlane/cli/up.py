@@ -79,7 +79,8 @@ async def _print_endpoints(platform: Platform) -> None:
     await print_console_link(platform)
     note(f"API           {profile.api_url}/v1")
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
-    note(f"Temporal UI   {profile.temporal_ui_url}")
+    if profile.temporal_ui_url:
+        note(f"Temporal UI   {profile.temporal_ui_url}")
     note("Next:         runlane scan YOUR_DOMAIN")
 
 

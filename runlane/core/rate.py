@@ -17,20 +17,6 @@ MAX_SHARES: Final = 16
 MAX_RATE: Final = 1_000_000
 """The highest configurable limit, per second."""
 
-RATE_LIMITED_TOOLS: Final = frozenset(
-    {
-        *("dnsprobe", "dnscheck", "portprobe", "netcheck", "webprobe", "webcrawl", "webcheck"),
-        *("naabu", "httpx", "nuclei", "katana", "nmap"),
-    }
-)
-"""Tools that can be throttled to a given rate."""
-
-PASSIVE_TOOLS: Final = frozenset({"subfinder", "noop"})
-"""Tools that send nothing to their target, so that rate limits do not apply to them.
-
-A tool that is neither here nor in `RATE_LIMITED_TOOLS` cannot run under a rate limit.
-"""
-
 
 @dataclass(slots=True)
 class RateBudget:

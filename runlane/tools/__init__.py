@@ -21,6 +21,7 @@ from runlane.tools.records import (
 )
 
 __all__ = [
+    "DEFAULT_SLOTS",
     "RECORD_PARSERS",
     "TOOLS",
     "Category",
@@ -28,6 +29,7 @@ __all__ = [
     "MalformedRecord",
     "ParsedRecords",
     "ProcessMode",
+    "RateControl",
     "Record",
     "Tool",
     "Toolset",
@@ -71,6 +73,14 @@ class FanOut(StrEnum):
     WEB_SERVICES = "web_services"  # services that responded to HTTP
 
 
+class RateControl(StrEnum):
+    """What a rate limit means for a tool's jobs."""
+
+    THROTTLED = "throttled"  # each job keeps to its share of the limit
+    PASSIVE = "passive"  # nothing is sent to the target, so limits do not apply
+    UNSUPPORTED = "unsupported"  # jobs that a limit applies to are skipped
+
+
 @dataclass(frozen=True, slots=True)
 class Tool:
     """The definition of a scan tool: the objects it scans, the records it produces, and its limits."""
@@ -84,8 +94,11 @@ class Tool:
     """Maximum number of concurrent jobs in a batch."""
     toolset: Toolset = Toolset.PROBE
     process_mode: ProcessMode = ProcessMode.STREAM
+    rate_control: RateControl = RateControl.THROTTLED
+    slots: int = 8
+    """Concurrent batches per worker by default. The tools of a toolset share their slots."""
     min_batch: int = 1
-    """Minimum jobs per batch when enough are due. It is higher for a tool that is slow to start."""
+    """Minimum jobs per batch when enough are due. For a program, the jobs that it scans concurrently."""
     max_batch: int = 25
     large_max_batch: int = 100
     max_line_bytes: int = 1_000_000
@@ -115,8 +128,10 @@ class ParsedRecords:
 
 
 # Batches of external programs are small, which limits the impact of one bad target.
-_per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, large_max_batch=50)
-_per_job = partial(Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, max_batch=6, large_max_batch=12)
+_per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, slots=2, large_max_batch=50)
+_per_job = partial(
+    Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, slots=2, max_batch=6, large_max_batch=12
+)
 
 
 _ALL: Final = (
@@ -127,12 +142,36 @@ _ALL: Final = (
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100, max_batch=100),
+    Tool(
+        "noop",
+        Category.BENCH,
+        FanOut.TARGETS,
+        timeout_s=25_200,
+        parallelism=100,
+        max_batch=100,
+        rate_control=RateControl.PASSIVE,
+    ),
     _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
-    _per_batch("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX),
+    _per_batch(
+        "httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX, min_batch=25
+    ),
     _per_job("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI),
-    _per_batch("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, toolset=Toolset.KATANA),
-    _per_job("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=900, toolset=Toolset.SUBFINDER),
+    _per_batch(
+        "katana",
+        Category.URL_DISCOVERY,
+        FanOut.WEB_SERVICES,
+        timeout_s=300,
+        toolset=Toolset.KATANA,
+        min_batch=5,
+    ),
+    _per_job(
+        "subfinder",
+        Category.SUBDOMAINS,
+        FanOut.TARGETS,
+        timeout_s=900,
+        toolset=Toolset.SUBFINDER,
+        rate_control=RateControl.PASSIVE,
+    ),
     _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
     Tool(
         "screenshot",
@@ -141,6 +180,8 @@ _ALL: Final = (
         timeout_s=120,
         parallelism=3,
         toolset=Toolset.BROWSER,
+        rate_control=RateControl.UNSUPPORTED,
+        slots=1,
         min_batch=12,  # Each batch starts a browser, which takes as long as several screenshots.
         max_batch=20,
         large_max_batch=20,
@@ -149,6 +190,12 @@ _ALL: Final = (
 )
 
 TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})
+
+DEFAULT_SLOTS: Final[Mapping[Toolset, int]] = {
+    **{tool.toolset: tool.slots for tool in _ALL},
+    Toolset.CONTAINER: 2,
+}
+"""The toolsets that a scan worker offers by default, with their concurrent batches."""
 
 
 def _reject_record(raw: object) -> Record:

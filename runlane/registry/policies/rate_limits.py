@@ -24,7 +24,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.core.rate import PASSIVE_TOOLS, RATE_LIMITED_TOOLS, RateAllocator, RateBudget
+from runlane.core.rate import RateAllocator, RateBudget
 from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
@@ -34,6 +34,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.policies import exclusions
 from runlane.registry.targets.networks import pin_network_by_id
+from runlane.tools import TOOLS, RateControl
 from runlane.tools.workloads import estimate_packets, job_timeout_s, required_rate
 
 MAX_RATES: Final = 1_000
@@ -72,6 +73,10 @@ ORDER BY per_second LIMIT 1
 """
 
 
+def _is_throttled(tool_id: str) -> bool:
+    return tool_id in TOOLS and TOOLS[tool_id].rate_control is RateControl.THROTTLED
+
+
 async def check_rates_sufficient(
     conn: Connection, workspace_id: UUID, run_id: UUID, definition: Definition
 ) -> None:
@@ -88,7 +93,7 @@ async def check_rates_sufficient(
     lowest = await conn.fetchval(_LOWEST, workspace_id, run_id)
     errors = {}
     for step in definition.steps:
-        if lowest is not None and step.tool_id in RATE_LIMITED_TOOLS and needs[step.step_id] > lowest:
+        if lowest is not None and _is_throttled(step.tool_id) and needs[step.step_id] > lowest:
             probes = estimate_packets(step.tool_id, step.config) or 0
             errors[f"jobs.{step.step_id}"] = (
                 f"{probes} packets at {lowest} per second take {probes // lowest} s, but the job timeout is "
@@ -281,7 +286,9 @@ def applies_sql(workspace: str, run: str, tool: str) -> str:
 
     The arguments are SQL expressions.
     """
-    silent = ", ".join(f"'{name}'" for name in sorted(PASSIVE_TOOLS))
+    silent = ", ".join(
+        f"'{name}'" for name, tool in TOOLS.items() if tool.rate_control is RateControl.PASSIVE
+    )
     return f"""({tool} NOT IN ({silent})
        AND (EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace})
             OR (SELECT run.rate_per_s IS NOT NULL FROM job_histories run WHERE run.id = {run})))"""
@@ -439,7 +446,7 @@ async def get_capacity(
     - A limit counts as fully used if it is reserved for another step that has waited too long.
     - The result's `min_share` is the lowest rate at which a job of `step` can finish before its timeout.
     """
-    capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
+    capacity = RateCapacity(workspace_id, is_paced=_is_throttled(tool_id))
     if step is not None:
         capacity.min_share = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
         capacity.reservation = await find_reservation(conn, workspace_id, step)
@@ -562,7 +569,7 @@ async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[U
     """Return the usage of each exhausted rate limit, by target, network, run or workspace id."""
     if await conn.fetchrow(_RATES, workspace_id) is None:
         return {}
-    capacity = await get_capacity(conn, workspace_id, next(iter(RATE_LIMITED_TOOLS)), count_unclaimed=False)
+    capacity = await get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
     exhausted = capacity.exhausted_keys()
     labels = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, exhausted)}
     return {

@@ -10,13 +10,10 @@ from runlane.core.rate import (
     DEFAULT_SHARE_PER_S,
     MAX_RATE,
     MAX_SHARES,
-    PASSIVE_TOOLS,
-    RATE_LIMITED_TOOLS,
     RateAllocator,
     RateBudget,
     RequestSpacer,
 )
-from runlane.tools import TOOLS
 
 RATES = st.integers(1, 2_000) | st.integers(1, MAX_RATE)
 KEYS = st.lists(st.sampled_from("abc"), min_size=1, max_size=3, unique=True)
@@ -94,8 +91,3 @@ def test_requests_are_spaced_according_to_rate(rate: float, pauses: list[float])
     apart = [later - earlier for earlier, later in pairwise(send_times)]
     assert all(gap >= 1 / rate - 1e-6 for gap in apart)
     assert send_times[0] == pauses[0]
-
-
-def test_only_screenshot_tool_is_neither_throttled_nor_passive() -> None:
-    assert not RATE_LIMITED_TOOLS & PASSIVE_TOOLS
-    assert set(TOOLS) - RATE_LIMITED_TOOLS - PASSIVE_TOOLS == {"screenshot"}

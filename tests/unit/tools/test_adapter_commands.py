@@ -12,10 +12,11 @@ from runlane.protocol import ClaimedJob
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import EarlyOutcome, pin_address
-from runlane.tools import TOOLS, ProcessMode
+from runlane.settings import Settings
+from runlane.tools import TOOLS, ProcessMode, RateControl
 from runlane.tools.adapters import ADAPTERS, config_errors, naabu
 from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
-from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
+from runlane.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
 from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, TOOL_CONTEXT, first_command
 
 
@@ -203,3 +204,14 @@ def test_invalid_screenshot_options_are_rejected() -> None:
     config = {"width": 1, "height": 600, "exclude_paths": ["admin"]}
 
     assert set(config_errors("screenshot", config)) == {"width", "exclude_paths"}
+
+
+@pytest.mark.parametrize("name", [n for n in ADAPTERS if TOOLS[n].rate_control is RateControl.THROTTLED])
+def test_throttled_tool_passes_the_rate_limit_to_its_program(name: str) -> None:
+    assert "7" in first_command(name, options=ToolOptions(rate_per_s=7)).argv
+
+
+def test_workers_offer_every_tool_with_its_slots_by_default() -> None:
+    slots = Settings.model_construct().worker_slots
+
+    assert [name for name, tool in TOOLS.items() if slots.get(tool.toolset) != tool.slots] == []
