@@ -43,6 +43,21 @@ _SIGNATURES: Final = (
     ("redis", r"-DENIED .*protected mode", None, None),
     ("vnc", r"RFB \d{3}\.\d{3}", None, None),
     ("rsync", r"@RSYNCD: ", None, None),
+    ("mysql", r".?\x00\x00\x00\ufffd.{2,8}(?:Host '|Too many connections)", None, None),
+    ("smtp", r"(?:421|554)[ -].*SMTP", None, None),
+    ("nntp", r"20[01] .*(?:NNTP|NNRP|[Nn]ews)", None, None),
+    ("telnet", r"\ufffd\ufffd[\x00-\x27](?:\ufffd\ufffd|\Z|.*(?:ogin|sername|assword):)", None, None),
+    ("nats", rf'INFO \{{"server_id".*?"version":"{_VERSION}', "NATS", "linuxfoundation:nats-server"),
+    (
+        "activemq",
+        rf"\x00.{{2,3}}\x01ActiveMQ(?:.*ProviderVersion...{_VERSION})?",
+        "ActiveMQ",
+        "apache:activemq",
+    ),
+    ("svn", r"\( success \( \d \d \(", None, None),
+    ("irc", r"(?::\S+ )?NOTICE (?:AUTH|Auth|\*) :", None, None),
+    ("munin", r"# munin node at ", None, None),
+    ("http2", r"\x00\x00.\x04\x00{5}", None, None),
 )
 """The service, pattern, product and CPE `vendor:product`. The first match wins."""
 
@@ -69,7 +84,13 @@ def identify(banner: str) -> dict[str, object]:
     """
     for service, pattern, product, cpe in _SIGNATURES:
         if match := re.match(pattern, banner, re.DOTALL | re.ASCII):
-            version = match.groupdict().get("version")
-            names = [f"cpe:/a:{cpe}:{version}" if version else f"cpe:/a:{cpe}"] if cpe else []
-            return {"service": service, "product": product, "version": version, "cpe": names}
+            return describe_software(service, product, match.groupdict().get("version"), cpe)
     return {}
+
+
+def describe_software(
+    service: str, product: str | None = None, version: str | None = None, cpe: str | None = None
+) -> dict[str, object]:
+    """Return the fields of a port record that name its software. `cpe` is `vendor:product`."""
+    names = [f"cpe:/a:{cpe}:{version}" if version else f"cpe:/a:{cpe}"] if cpe else []
+    return {"service": service, "product": product, "version": version, "cpe": names}

@@ -77,6 +77,10 @@ class ProbeTarget:
     port: int | None = None
     url: str | None = None
     tls: bool | None = None
+    service: str | None = None
+    """The application protocol inside any TLS layer, such as `http` or `redis`."""
+    products: tuple[str, ...] = ()
+    """The normalized names of the software that the service is known to run."""
     known_names: tuple[str, ...] = ()
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
     is_exact: bool = False
@@ -202,6 +206,8 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         port=port,
         url=None if url is None else _expect_text(url, "target.url"),
         tls=tls,
+        service=None if raw.get("service") is None else _expect_text(raw["service"], "target.service"),
+        products=_expect_texts(raw.get("products", []), "target.products"),
         known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
         is_exact=raw.get("is_exact") is True,
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),

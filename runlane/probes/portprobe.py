@@ -4,16 +4,14 @@ import asyncio
 import errno
 import socket
 import sys
-from datetime import UTC, datetime
+from functools import partial
 from itertools import product
 from typing import Final
 
-from runlane.probes.banners import decode_banner, identify, read_banner
 from runlane.probes.egress import NO_ROUTE_ERRNOS, Egress, target_host
-from runlane.probes.handshakes import TlsClient
+from runlane.probes.identification import ServiceIdentifier
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
-from runlane.probes.tls import describe_session
 from runlane.tools import TOOLS
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
@@ -59,9 +57,11 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
                 continue
             if sock is not None:
                 unanswered[address].remove(port)
-                with sock:
-                    details = {} if port in PRINTER_PORTS else await _inspect(sock, host)
-                await emit({"port": port, "protocol": "tcp", "address": address, **details})
+                sock.close()
+                identifier = ServiceIdentifier(partial(egress.connect, address, port), host, port)
+                if port not in PRINTER_PORTS:
+                    await identifier.run()
+                await emit({"port": port, "protocol": "tcp", "address": address, **identifier.fields})
 
     async with asyncio.TaskGroup() as group:
         for _ in range(min(concurrency, len(ports) * len(unanswered))):
@@ -95,22 +95,6 @@ def _select_ports(job: ProbeJob) -> list[int]:
     raise EgressDenied(
         "All requested ports are excluded from scanning. Choose other ports or remove an exclusion."
     )
-
-
-async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:
-    """Identify the service on a connected port from its greeting or, if it sends none, a TLS handshake.
-
-    Returns the fields to add to the port's scan record.
-    """
-    banner = await read_banner(sock)
-    if banner is None:
-        client = TlsClient(sock, host)
-        handshake = await client.handshake()
-        banner = decode_banner(client.received)  # A slow server may have greeted only now.
-        if not identify(banner):
-            certificate = handshake.session and describe_session(handshake.session, datetime.now(UTC))
-            return {"banner": None, "tls": handshake.is_tls, "certificate": certificate}
-    return {"banner": banner, "tls": False, **identify(banner)}
 
 
 async def _connect(egress: Egress, address: str, port: int) -> socket.socket | None:

@@ -79,7 +79,27 @@ _PATTERNS: Final = (
     ("phpMyAdmin", "title", r"^phpMyAdmin$"),
     ("RabbitMQ", "title", r"^RabbitMQ Management$"),
     ("Swagger UI", "title", r"Swagger UI$"),
-    ("Apache Tomcat", "title", r"^Apache Tomcat/(\d[\w.-]{0,30})"),
+    ("Apache Tomcat", "title", r"^Apache Tomcat(?:/(\d[\w.-]{0,30})|$)"),
+    ("Apache Tomcat", "body", r"<h3>Apache Tomcat/(\d[\w.-]{0,30})"),
+    ("Tornado", "header:server", rf"^TornadoServer{_VERSION}"),
+    ("CouchDB", "header:server", rf"^CouchDB{_VERSION}"),
+    ("Squid", "header:server", rf"^squid{_VERSION}"),
+    ("Tinyproxy", "header:server", rf"^tinyproxy{_VERSION}"),
+    ("CUPS", "header:server", rf"^CUPS{_VERSION}"),
+    ("Docker", "header:server", r"^Docker/(\d[\w.-]{0,30})"),
+    ("Docker Registry", "header:docker-distribution-api-version", r"^registry/"),
+    ("InfluxDB", "header:x-influxdb-version", r"^v?(\d[\w.-]{0,30})?"),
+    ("ClickHouse", "header:x-clickhouse-summary", r"."),
+    ("Kubernetes", "header:x-kubernetes-pf-flowschema-uid", r"."),
+    ("etcd", "body", r'^\{"etcdserver":"(\d[\w.-]{0,30})'),
+    ("Django", "title", r"^The install worked successfully!|\| Django site admin$|^DisallowedHost\s+at /"),
+    ("Jupyter", "title", r"^Jupyter(?:Lab| Notebook| Server)$"),
+    ("Prometheus", "title", r"^Prometheus Time Series Collection"),
+    ("Supervisor", "title", r"^Supervisor Status$"),
+    ("Apache Solr", "title", r"^Solr Admin$"),
+    ("Consul", "title", r"^Consul by HashiCorp$"),
+    ("HAProxy", "title", r"^Statistics Report for HAProxy"),
+    ("Spring Boot", "body", r"^<html><body><h1>Whitelabel Error Page"),
 )
 _RULES: Final = tuple(
     (technology, source, re.compile(pattern, re.NOFLAG if source == "cookie" else re.IGNORECASE))
@@ -105,6 +125,7 @@ def _texts_by_source(response: WebResponse) -> dict[str, list[str]]:
     assets = (tag.attributes.get("href" if tag.name == "link" else "src") for tag in tags)
     return {
         **{f"header:{name}": [value] for name, value in response.headers.items()},
+        "body": [response.body[:_MAX_TEXT].decode(errors="replace")],
         "cookie": list(response.cookies),
         "title": [response.page.title or ""],
         "generator": [

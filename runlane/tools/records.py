@@ -18,6 +18,7 @@ from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.tools.outcomes import MAX_REASON_LENGTH
 from runlane.tools.portlists import PROTOCOLS
+from runlane.tools.products import normalize_service, normalize_software
 from runlane.tools.urls import MAX_URL_LENGTH, MalformedUrl, Url, parse_url
 
 T = TypeVar("T")
@@ -291,16 +292,22 @@ def parse_port_record(raw: object) -> PortRecord:
     address = fields.host("address")
     if ":" not in address and not address.rpartition(".")[2].isdigit():  # Names never end in a number.
         raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
+    product, version = fields.excerpt("product", 200), fields.excerpt("version", 200)
+    cpe = fields.texts("cpe", 300, 20)
+    if product:
+        product, version = normalize_software(product, version)
+    if product == "MariaDB":  # nmap gives it the CPE of MySQL 5.5.5, whose advisories do not apply.
+        cpe = tuple(name for name in cpe if ":mysql" not in name)
     return PortRecord(
         port=fields.integer("port", 1, 65_535),
         protocol=fields.one_of("protocol", PROTOCOLS),
         address=address,
         banner=fields.excerpt("banner", 1_024),
         tls=fields.flag("tls"),
-        service=fields.excerpt("service", 100),
-        product=fields.excerpt("product", 200),
-        version=fields.excerpt("version", 200),
-        cpe=fields.texts("cpe", 300, 20),
+        service=normalize_service(fields.excerpt("service", 100)),
+        product=product,
+        version=version,
+        cpe=cpe,
         certificate=_parse_certificate(fields.child("certificate")),
     )
 
@@ -354,7 +361,7 @@ def parse_http_record(raw: object) -> HttpRecord:
     """Parse an HTTP record. Scheme, host, port and path are always derived from its URL."""
     fields = Fields.from_raw(raw)
     url = fields.url("url")
-    text = str(url)
+    text, server = str(url), fields.excerpt("server", 200)
     return HttpRecord(
         key=digest(text),
         url=text,
@@ -364,13 +371,13 @@ def parse_http_record(raw: object) -> HttpRecord:
         path=url.path,
         status=fields.integer("status", 100, 999),
         title=fields.excerpt("title", 500),
-        server=fields.excerpt("server", 200),
+        server=server,
         content_type=fields.excerpt("content_type", 200),
         content_length=fields.integer_or_none("content_length", 0, 2**63 - 1),
         headers=_parse_headers(fields.child("headers")),
         redirects=tuple(_parse_redirect(item) for item in fields.objects("redirects", 10)),
         final_url=fields.excerpt("final_url", 4_096),
-        technologies=tuple(_parse_technology(item) for item in fields.objects("technologies", 100)),
+        technologies=tuple(_parse_technology(item, server) for item in fields.objects("technologies", 100)),
         body_sha256=fields.sha256_or_none("body_sha256"),
         favicon_sha256=fields.sha256_or_none("favicon_sha256"),
         tls=_parse_certificate(fields.child("tls")),
@@ -394,8 +401,8 @@ def _parse_redirect(fields: Fields) -> Redirect:
     return Redirect(url=fields.text("url", 4_096), status=fields.integer("status", 100, 999))
 
 
-def _parse_technology(fields: Fields) -> Technology:
-    return Technology(name=fields.text("name", 100), version=fields.excerpt("version", 100))
+def _parse_technology(fields: Fields, server: str | None) -> Technology:
+    return Technology(*normalize_software(fields.text("name", 100), fields.excerpt("version", 100), server))
 
 
 def _parse_certificate(fields: Fields | None) -> Certificate | None:

@@ -92,6 +92,13 @@ async def merge_former_web_services(
         if job.asset_id and (asset := assets.get(job.asset_id)) and can_prove_absence(job) and not job.records
         if (port := non_http_port(job.coverage, asset.hosts))
     ]
+    await clear_web_details(conn, probes, tracker)
+
+
+async def clear_web_details(
+    conn: Connection, probes: Sequence[tuple[MergeJob, int]], tracker: MergeTracker
+) -> None:
+    """Record that each job found another protocol than HTTP on the given TCP port of its asset."""
     if not probes:
         return
     keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in probes])

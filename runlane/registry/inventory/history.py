@@ -21,6 +21,7 @@ from runlane.registry.inventory.observations import MergeJob, columns
 from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.tools.hosts import format_endpoint
+from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
 
 MAX_CHANGES: Final = 150_000
@@ -128,10 +129,14 @@ async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, S
 
 async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
     """Add the open ports that a run saw to the scan history. `seen` holds `(service ID, job, record)`."""
-    entries = (
-        (service_id, job, {"product": record.product, "version": record.version} if record.product else {})
-        for service_id, job, record in seen
-    )
+    entries = []
+    for service_id, job, record in seen:
+        attributes: Attributes = {}
+        if record.service == "http" or record.service in NON_WEB_SERVICES:  # Tools disagree about the others.
+            attributes["service"] = record.service
+        if record.product:
+            attributes |= {"product": record.product, "version": record.version}
+        entries.append((service_id, job, attributes))
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 

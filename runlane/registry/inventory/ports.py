@@ -9,6 +9,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.registry.inventory import events, history
+from runlane.registry.inventory.former_web import clear_web_details
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -35,6 +36,7 @@ from runlane.registry.inventory.upserts import (
 )
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import MAX_PORT, PROTOCOLS, Ranges
+from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.records import PortRecord
 
 _UPSERT_PORTS: Final = f"""
@@ -256,6 +258,14 @@ async def _upsert_services(
     tracker.defer(build_events)
     ids = {(row["asset_id"], row["port"], row["protocol"]): row["id"] for row in rows}
     await history.record_ports(conn, ((ids[key], job, port) for key, job, port in keyed))
+    # These services get no web probe, which would otherwise notice that they have stopped speaking HTTP.
+    known = (unique[row["asset_id"], row["port"], row["protocol"]] for row in rows if not row["is_new"])
+    others = [
+        (each.newest, each.record.port)
+        for each in known
+        if each.record.protocol == "tcp" and each.record.service in NON_WEB_SERVICES
+    ]
+    await clear_web_details(conn, others, tracker)
 
 
 async def _record_observations(

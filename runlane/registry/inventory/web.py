@@ -34,6 +34,7 @@ from runlane.registry.inventory.upserts import (
     presence_sql,
     to_json,
 )
+from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.records import HttpRecord, Technology
 from runlane.tools.urls import parse_url
 
@@ -45,14 +46,14 @@ _RESPONSE_FIELDS: Final = tuple(field.name for field in fields(HttpRecord) if fi
 _IS_LATEST: Final = "(s.web_seen_at IS NULL OR s.web_seen_at <= excluded.web_seen_at)"
 
 # A port scan keeps the known product when it sees no greeting, so only an HTTP response shows the change.
-_WAS_OTHER_PROTOCOL: Final = """(excluded.last_seen >= s.last_seen AND s.banner IS NULL AND s.service IN (
-  'ssh', 'telnet', 'ftp', 'rsync', 'smtp', 'imap', 'pop3', 'ldap', 'mysql', 'postgresql', 'redis', 'vnc'))"""
+_WAS_OTHER_PROTOCOL: Final = f"""(excluded.last_seen >= s.last_seen AND s.banner IS NULL
+  AND s.service = ANY ('{array_literal(sorted(NON_WEB_SERVICES))}'))"""
 
 _UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
-                                 server, tls, web_seen_at, first_seen, last_seen)
+                                 server, tls, web_seen_at, first_seen, last_seen, service)
 SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.status, r.title, r.server,
-       r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen
+       r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http'
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::int[], $8::text[],
             $9::text[], $10::text[], $11::timestamptz[], $12::timestamptz[])
   AS r (workspace_id, asset_id, run_id, port, scheme, url, status, title, server, tls, first_seen, last_seen)
@@ -60,7 +61,8 @@ ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("scheme", "url", "status", "title", "server"), _IS_LATEST)},
   {assign_sql("s", ("tls",), f"{_IS_LATEST} AND (excluded.tls IS NOT NULL OR s.is_tls IS NOT TRUE)")},
-  {assign_sql("s", ("service", "product", "version", "cpe"), _WAS_OTHER_PROTOCOL)},
+  {assign_sql("s", ("service",), f"s.service IS NULL OR {_WAS_OTHER_PROTOCOL}")},
+  {assign_sql("s", ("product", "version", "cpe"), _WAS_OTHER_PROTOCOL)},
   web_seen_at = GREATEST(s.web_seen_at, excluded.web_seen_at),
   {entry_presence_sql("s", "closed_at")}
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at, old.id IS NULL AS is_new,

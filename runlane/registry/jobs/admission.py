@@ -34,6 +34,7 @@ from runlane.registry.policies import exclusions
 from runlane.tools import TOOLS, Category, FanOut
 from runlane.tools.addresses import is_internal_only, parse_address
 from runlane.tools.portlists import PRINTER_PORTS
+from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
@@ -150,7 +151,12 @@ JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
   AND s.port NOT BETWEEN {PRINTER_PORTS[0]} AND {PRINTER_PORTS[-1]}"""
 
 _SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
-       jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port,
+       jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port, 'tls', s.is_tls,
+                          'service', s.service,
+                          'products', ARRAY(SELECT s.product WHERE s.product IS NOT NULL
+                                            UNION SELECT x.name FROM technologies x
+                                            WHERE x.workspace_id = s.workspace_id AND x.service_id = s.id
+                                              AND x.gone_at IS NULL ORDER BY 1 LIMIT 100),
                           'address', host(CASE WHEN s.address = ANY (a.addresses) THEN s.address
                                                ELSE a.addresses[1] END))"""
 
@@ -179,7 +185,9 @@ WHERE r.run_id = $1 AND a.created_at <= $2 AND a.id > $3
 ORDER BY a.id
 LIMIT $4""",
     FanOut.SERVICES: f"""
-SELECT {_SERVICE} || jsonb_build_object('tls', s.is_tls) AS spec
+SELECT {_SERVICE} AS spec,
+       (SELECT o.attributes ->> 'service' FROM run_observations o
+        WHERE o.run_id = $1 AND o.entry_id = s.id) AS confirmed_service
 {_OPEN_SERVICES}
 WHERE r.run_id = $1 AND s.protocol = 'tcp' AND s.id > $3
 ORDER BY s.id
@@ -274,6 +282,9 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
     subjects: Sequence[Record | dict[str, Any]] = rows
     if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
         subjects = [subject for row in rows for subject in _split_by_address(row)]
+    elif step["category"] == Category.HTTP_PROBE:
+        # Only this run's identification counts, because a web server may have taken over the port.
+        subjects = [row for row in rows if row.get("confirmed_service") not in NON_WEB_SERVICES]
     elif step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].names_only:
         subjects = [row for row in rows if parse_address(row["spec"]["host"]) is None]
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")

@@ -246,7 +246,9 @@ async def test_service_details_survive_a_scan_without_detection(site: MergeHarne
     service = "SELECT * FROM asset_services WHERE workspace_id = $1"
 
     assert await scan(site, PORTS, detected, minute=1) == ["asset.certificate.expired"]
-    assert await scan(site, PORTS, detected, minute=2) == await scan(site, PORTS, PORT, minute=3) == []
+    former_web_server = ["asset.technology.removed", "vulnerability.resolved"]
+    assert await scan(site, PORTS, detected, minute=2) == former_web_server
+    assert await scan(site, PORTS, PORT, minute=3) == []
     row = await site.row(service)
     assert {name: row[name] for name in details} == details
     assert row["is_tls"] is row["tls"]["expired"] is True
@@ -273,7 +275,7 @@ async def test_port_that_changes_protocol_loses_the_former_details(site: MergeHa
 
     await scan(site, PORTS, PORT | {"tls": False}, minute=4)
     await scan(site, WEB, PAGE, minute=5)
-    assert tuple(await site.row(service)) == (None, None, [], ORIGIN, False)
+    assert tuple(await site.row(service)) == ("http", None, [], ORIGIN, False)
 
     await scan(site, PORTS, ssh, minute=6)
     await scan(site, PORTS, PORT | {"tls": True}, minute=7)

@@ -1,0 +1,81 @@
+"""The names of protocols and products, which every tool's records are converted to."""
+
+import re
+from typing import Final
+
+NON_WEB_SERVICES: Final = frozenset(
+    {
+        *("ssh", "telnet", "ms-wbt-server", "vnc", "x11", "socks4", "socks5"),
+        *("smtp", "imap", "pop3", "nntp", "xmpp", "irc", "ldap", "domain"),
+        *("ftp", "rsync", "microsoft-ds", "msrpc", "rpcbind", "nfs", "svn"),
+        *("mysql", "postgresql", "ms-sql-s", "oracle-tns", "mongodb", "cassandra", "bolt", "clickhouse"),
+        *("redis", "memcached", "zookeeper", "epmd", "munin", "ajp13", "java-rmi", "jdwp"),
+        *("amqp", "mqtt", "nats", "stomp", "kafka", "activemq", "beanstalkd", "gearman"),
+    }
+)
+"""Protocols that rule out HTTP on their port. RTSP, SIP and HTTP/2 often share a port with it."""
+
+_SERVICE_ALIASES: Final = {
+    **dict.fromkeys(("https", "http-alt", "https-alt", "http-proxy", "docker", "ipp", "upnp"), "http"),
+    **dict.fromkeys(("netbios-ssn", "smb"), "microsoft-ds"),
+    **dict.fromkeys(("smtps", "submission"), "smtp"),
+    **dict.fromkeys(("ldaps", "ldapssl"), "ldap"),
+    **dict.fromkeys(("jabber", "xmpp-client", "xmpp-server"), "xmpp"),
+    "apachemq": "activemq",
+    "cassandra-native": "cassandra",
+    "dns": "domain",
+    "ftps": "ftp",
+    "imaps": "imap",
+    "memcache": "memcached",
+    "mongod": "mongodb",
+    "pop3s": "pop3",
+    "rdp": "ms-wbt-server",
+    "svnserve": "svn",
+}
+
+_PRODUCTS: Final = (
+    "ActiveMQ|Apache ActiveMQ|ActiveMQ OpenWire transport", "Apache HTTP Server|Apache",
+    "Apache Tomcat|Tomcat|Apache Tomcat/Coyote JSP engine", "BIND|ISC BIND", "Caddy",
+    "Confluence|Atlassian Confluence", "CouchDB|Apache CouchDB", "Cyrus IMAP|Cyrus", "Django", "dnsmasq",
+    "Docker Registry", "Dovecot", "Dropbear|Dropbear SSH", "Elasticsearch|Elasticsearch REST API", "Envoy",
+    "etcd", "Exim", "Express|Node.js Express framework", "F5 BIG-IP|F5 BigIP", "FileZilla Server|FileZilla",
+    "Grafana", "gunicorn", "HAProxy", "Jenkins", "Jetty|Eclipse Jetty", "jQuery",
+    "Jupyter|JupyterLab|Jupyter Notebook|Jupyter Server", "Kestrel|Microsoft Kestrel", "lighttpd",
+    "LiteSpeed", "MariaDB", "Memcached", "Microsoft FTP Service|Microsoft ftpd", "Microsoft IIS|IIS",
+    "ASP.NET|Microsoft ASP.NET", "MinIO", "MongoDB", "MySQL", "nginx", "NSD|NLnet Labs NSD", "Nuxt|Nuxt.js",
+    "OpenResty|OpenResty web app server", "OpenSMTPD", "OpenSSH", "OpenSSL", "PHP", "Postfix",
+    "PostgreSQL|PostgreSQL DB", "ProFTPD", "Prometheus", "Pure-FTPd", "Python|CPython", "RabbitMQ",
+    "Redis|Redis key-value store", "Samba", "Sendmail", "Squid", "Supervisor", "Tornado|TornadoServer",
+    "TYPO3|TYPO3 CMS", "Unbound", "uvicorn", "Valkey", "Varnish", "vsftpd", "Webmin|MiniServ", "Werkzeug",
+    "WordPress", "ZooKeeper|Apache ZooKeeper",
+)  # fmt: skip
+"""Each product's name, followed by the names that other tools use for it."""
+
+_NAMES: Final = {alias.lower(): names.split("|")[0] for names in _PRODUCTS for alias in names.split("|")}
+_ROLE: Final = re.compile(r"(?<=\S) (?:(?:http|smtp|ftp|ssh|imap|pop3|smb|telnet)d|http proxy)$")
+_MARIADB: Final = re.compile(r"(?:5\.5\.5-)?([\d.]+)-MariaDB")
+
+
+def normalize_service(name: str | None) -> str | None:
+    """Return the name of an application protocol without its TLS layer, such as `imap` for `imaps`."""
+    name = (name or "").lower().removeprefix("ssl/")
+    return None if name in {"", "ssl", "unknown", "tcpwrapped"} else _SERVICE_ALIASES.get(name, name)
+
+
+def normalize_product(name: str) -> str:
+    """Return a product's name in the inventory, such as `Exim` for `Exim smtpd`."""
+    short = _ROLE.sub("", name)
+    return _NAMES.get(name.lower()) or _NAMES.get(short.lower(), short)
+
+
+def normalize_software(name: str, version: str | None, server: str | None = None) -> tuple[str, str | None]:
+    """Return the product and version that a tool's report stands for.
+
+    `server` is the `Server` header of the HTTP response that the report is based on.
+    """
+    name = normalize_product(name)
+    if name in {"MySQL", "MariaDB"} and (match := _MARIADB.match(version or "")):
+        return "MariaDB", match[1]
+    if name == "Flask" and f"Werkzeug/{version}" in (server or ""):  # httpx infers Flask from this header.
+        return "Werkzeug", version
+    return name, version
