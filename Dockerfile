@@ -1,6 +1,6 @@
 # One image for all Runlane processes, selected by the command: `api`, `lanes`, `worker core`, …
 # It uses the locked dependencies, runs as a non-root user and contains no backing servers.
-# `--target scanner` builds a variant for scan workers, with nmap and Chromium.
+# `--target scanner` builds a variant for scan workers, with nmap, Chromium and ProjectDiscovery's programs.
 
 FROM python:3.12-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PYTHONDONTWRITEBYTECODE=1
@@ -41,9 +41,15 @@ CMD ["--help"]
 
 FROM runtime AS scanner
 USER root
+# ProjectDiscovery builds its images on Alpine, so the programs may need musl's loader.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends chromium-headless-shell fonts-liberation nmap \
+    && apt-get install --yes --no-install-recommends chromium-headless-shell fonts-liberation musl nmap \
     && rm -rf /var/lib/apt/lists/*
+COPY --from=projectdiscovery/dnsx:v1.2.2 /usr/local/bin/dnsx /usr/local/bin/
+COPY --from=projectdiscovery/httpx:v1.9.0 /usr/local/bin/httpx /usr/local/bin/
+COPY --from=projectdiscovery/katana:v1.2.2 /usr/local/bin/katana /usr/local/bin/
+COPY --from=projectdiscovery/nuclei:v3.10.0 /usr/local/bin/nuclei /usr/local/bin/
+COPY --from=projectdiscovery/subfinder:v2.11.0 /usr/local/bin/subfinder /usr/local/bin/
 USER runlane
 CMD ["worker", "scan"]
 

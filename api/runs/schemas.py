@@ -24,6 +24,7 @@ from api.schemas import (
 from runlane.core.rate import MAX_RATE
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS
+from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.queries import RunFilter
 
 
@@ -119,10 +120,20 @@ class CoverageGap(ResponseModel):
     subjects: list[GapSubject] = Field(description="The first 20 jobs. The run's report lists the others.")
 
 
+class ProgramUsage(ResponseModel):
+    """What became of an external program, such as nmap, that the run's definition uses."""
+
+    name: str
+    status: ProgramStatus
+    version: str | None
+    remedy: str | None = Field(description="The command that installs a missing program.")
+
+
 class RunOutcome(ResponseModel):
     """A summary of the hosts and services that a finished run did not scan, with the reasons."""
 
     warning: str | None = Field(description="Null if the run completed and reached at least one host.")
+    programs: list[ProgramUsage]
     gaps: list[CoverageGap]
     rejected_records: int = Field(description="Tool records that were malformed or out of scope.")
 

@@ -47,6 +47,7 @@ from runlane.cli.commands import (
     statistics,
     sweeps,
     targets,
+    tools,
     work,
     workers,
 )
@@ -90,6 +91,7 @@ app.add_typer(targets.app, name="target")
 app.add_typer(groups.app, name="group")
 app.add_typer(projects.app, name="project")
 app.add_typer(networks.app, name="network")
+app.add_typer(tools.app, name="tool")
 app.add_typer(workers.app, name="worker")
 app.add_typer(sweeps.app, name="sweep")
 app.add_typer(events.app, name="event")

@@ -12,7 +12,7 @@ SECTIONS: Final = {
     "Targets": ("target", "group", "network", "project"),
     "Scans": ("run", "import", "step", "job", "operation", "schedule"),
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
-    "Scan configuration": ("definition", "config-profile", "connector", "secret"),
+    "Scan configuration": ("definition", "config-profile", "connector", "secret", "tool"),
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
     "Known vulnerabilities": ("knowledge", "exposure"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
@@ -111,6 +111,8 @@ sweep list
 target create 10.1.2.0/24 --network office
 target import targets.csv
 target tag prod --target lab.test
+tool verify
+tool verify nmap nuclei
 url list --target lab.test --json
 work enqueue @items.json
 work list --status failed

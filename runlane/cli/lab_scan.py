@@ -13,7 +13,7 @@ from runlane.lab.manifest import (
 )
 from runlane.registry.definitions.model import BUILTIN
 
-DEFINITION = "domain_discovery"
+DEFINITION = "builtin_only"
 
 
 def has_browser(client: ApiClient) -> bool:

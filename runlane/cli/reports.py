@@ -84,6 +84,7 @@ def describe_summary(run: Json) -> Iterator[str]:
     if not run.get("summary"):
         return
     summary = get_field(run, "summary", Json)
+    yield from _describe_programs(summary)
     yield from _describe_gaps(summary, f"runlane report --run {run['id']}")
     if rejected := summary["rejected_records"]:
         yield (
@@ -92,6 +93,18 @@ def describe_summary(run: Json) -> Iterator[str]:
         )
     if summary["warning"]:
         yield f"warning: {summary['warning']}"
+
+
+def _describe_programs(summary: Json) -> Iterator[str]:
+    programs = get_field(summary, "programs", list[Json])
+    if programs:
+        yield "External programs"
+    for each in programs:
+        yield escape_controls(
+            f"  {each['name']:10}{each['status']:9}{each['remedy'] or each['version'] or ''}".rstrip()
+        )
+    if any(each["remedy"] for each in programs):
+        yield "  To add one, install it on the scan worker's PATH and restart the worker if it is running."
 
 
 def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
@@ -135,6 +148,8 @@ def print_report(report: Json) -> None:
         if rows:
             print(f"\n{heading}")
             print_rows(rows, [column for column in columns if any(row[column.key] for row in rows)])
+    if lines := list(_describe_programs(get_field(report, "summary", Json))):
+        print("", *lines, sep="\n")
     if lines := list(_describe_gaps(get_field(report, "summary", Json), "--report FILE.html")):
         print("", *lines, sep="\n")
     print()

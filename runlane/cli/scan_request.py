@@ -72,6 +72,8 @@ def parse_request(  # One argument per option of the command.
     exclude: Sequence[str] = (),
     rate_per_s: int | None = None,
     definition: str = DEFAULT_DEFINITION,
+    no_external: bool = False,
+    templates: Sequence[Path] = (),
     options: Sequence[str] = (),
     default_logins: bool = False,
     reports: Sequence[Path] = (),
@@ -99,6 +101,10 @@ def parse_request(  # One argument per option of the command.
         shared["start_urls"] = start_urls
     if default_logins:
         shared["default_logins"] = True
+    if no_external and (templates or definition != DEFAULT_DEFINITION):
+        raise _usage("--no-external conflicts with --definition and --nuclei-templates. Remove one.")
+    if templates:
+        shared["templates"] = [text for path in templates for text in _read_templates(path)]
     if shared:
         config.setdefault("*", {}).update(shared)
     if any(each.port or each.start_url for each in endpoints):
@@ -108,12 +114,26 @@ def parse_request(  # One argument per option of the command.
     return ScanRequest(
         targets=list(dict.fromkeys(each.target for each in endpoints)),
         allow=tuple(_parse_network(text) for text in _split_commas(allow)),
-        definition=read_definition(definition),
+        definition="builtin_only" if no_external else read_definition(definition),
         config=config,
         scope={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
         reports={path: infer_format(path) for path in reports},
         failing_severities=() if fail_on is None else _severities_from(fail_on),
     )
+
+
+def _read_templates(path: Path) -> list[str]:
+    from runlane.tools.adapters.nuclei_templates import read_template  # Importing pydantic is slow.
+
+    texts = []
+    for file in sorted(path.rglob("*.y*ml")) if path.is_dir() else [path]:
+        try:
+            texts.append(read_template(file.read_text()).text)
+        except (OSError, ValueError) as error:
+            raise _usage(f"Cannot use the nuclei template {file}: {error}") from error
+    if not texts:
+        raise _usage(f"The folder {path} has no .yaml file. Name a folder of nuclei templates.")
+    return texts
 
 
 def _split_commas(values: Sequence[str]) -> list[str]:

@@ -18,6 +18,7 @@ from runlane.registry.inventory import history, queries
 from runlane.registry.inventory.history import RunDiff
 from runlane.registry.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
 from runlane.registry.inventory.triage import FindingStatus
+from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
 from runlane.registry.runs.queries import RunSummary, get_run_summary
 from runlane.registry.targets.service import get_target
@@ -100,6 +101,11 @@ async def _build_run_report(conn: Connection, workspace_id: UUID, run_id: UUID) 
         report.warnings.append(
             f"Open findings from earlier scans that this run did not recheck: {unchecked}."
         )
+    report.warnings.extend(
+        f"{program.name} failed, so its results are incomplete. Test it with `runlane tool verify`."
+        for program in summary.programs
+        if program.status is ProgramStatus.FAILED
+    )
     if summary.rejected_records:
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."

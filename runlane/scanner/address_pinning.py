@@ -43,6 +43,8 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
         options = apply_job_options(options, job)
         egress = create_egress(options)
         egress.check_exclusions(tool_job.host, tool_job.port)
+        if reason := adapter.skip_reason(tool_job, options):
+            return EarlyOutcome(Outcome.SKIPPED, reason)
         if not adapter.needs_address:
             return tool_job
         if tool_job.address is not None:

@@ -3,7 +3,7 @@
 import asyncio
 from abc import abstractmethod
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -26,6 +26,7 @@ from runlane.scanner.tracker import BatchTracker
 from runlane.tools.adapters.adapter import (
     Adapter,
     BadTarget,
+    BatchReader,
     OutputReader,
     PerBatch,
     PerJob,
@@ -270,7 +271,7 @@ class SharedProcessBatch(ProgramBatch):
         Jobs share a process only if they have the same scan exclusions. A job with a rate limit runs alone,
         because the program cannot limit the rate per target.
         """
-        groups: dict[tuple[str, ...], list[ToolJob]] = {}
+        groups: dict[Hashable, list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
         for job_id, job in self._pinned_jobs.items():
             claimed = self._claimed[job_id]
@@ -279,7 +280,8 @@ class SharedProcessBatch(ProgramBatch):
                 self._adapter.needs_proxy and addresses.setdefault(job.host, job.address) != job.address
             )
             exclusive_key = (job_id,) if conflicts or get_job_rate(claimed) else ()
-            groups.setdefault((*read_denied(claimed.target.get("deny")), *exclusive_key), []).append(job)
+            key = (self._mode.group_key(job), *read_denied(claimed.target.get("deny")), *exclusive_key)
+            groups.setdefault(key, []).append(job)
         return list(groups.values())
 
     async def _pin_all(self, options: ToolOptions) -> dict[str, ToolJob]:
@@ -311,25 +313,30 @@ class SharedProcessBatch(ProgramBatch):
 
         If the launcher (the helper process that starts programs) crashes, this returns the whole group.
         """
+        reader = self._mode.reader(jobs, options)
         async with open_network(self._adapter, jobs, options) as network:
-            result = await self._run_child(jobs, options, network, deadline)
+            result = await self._run_child(jobs, options, network, reader, deadline)
         if result.reason is ExitReason.LOST:
             self._losses += 1
             return [list(jobs)]
         has_failed = result.reason is ExitReason.FAILED or (
             result.reason is ExitReason.EXITED and result.code != 0
         )
-        if has_failed and self._can_bisect(jobs, deadline):
+        advice = next((text for sign, text in self._mode.setup_errors.items() if sign in result.stderr), None)
+        if has_failed and not advice and self._can_bisect(jobs, deadline):
             half = len(jobs) // 2
             return [list(jobs[:half]), list(jobs[half:])]
         for job in jobs:
             if result.reason is not ExitReason.EXITED:
                 self._finish_aborted(job.job_id, result)
+            elif advice:
+                self._tracker.fail(job.job_id, Outcome.TOOL_FAILED, advice)
             elif result.code != 0:
                 error = append_stderr(f"The tool exited with code {result.code}.", result.stderr)
                 self._tracker.fail(job.job_id, Outcome.TOOL_FAILED, error)
             elif self._tracker.is_open(job.job_id):
-                outcome = self._mode.conclude(job, options, self._tracker.get_records(job.job_id))
+                exited = ProcessResult(result.code, result.stderr, result.output)
+                outcome = reader.conclude(job, self._tracker.get_records(job.job_id), exited)
                 outcome = network.annotate(job, outcome, has_records=self._tracker.has_records(job.job_id))
                 self._finish_exited(job.job_id, outcome, result)
         return []
@@ -339,7 +346,12 @@ class SharedProcessBatch(ProgramBatch):
         return len(open_jobs) > 1 and self._loop.time() < deadline and not self._is_stopped
 
     async def _run_child(
-        self, jobs: Sequence[ToolJob], options: ToolOptions, network: ProgramNetwork, deadline: float
+        self,
+        jobs: Sequence[ToolJob],
+        options: ToolOptions,
+        network: ProgramNetwork,
+        reader: BatchReader,
+        deadline: float,
     ) -> ExecutionResult:
         by_key: dict[str, list[str]] = defaultdict(list)
         for job in jobs:
@@ -357,12 +369,12 @@ class SharedProcessBatch(ProgramBatch):
                 self._execution.kill()  # The jobs were cancelled while the folder was being created.
             try:
                 return await self._execution.run(
-                    command, folder, lambda line: self._handle_line(by_key, line)
+                    command, folder, lambda line: self._handle_line(reader, by_key, line)
                 )
             finally:
                 self._execution = None
 
-    def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
+    def _handle_line(self, reader: BatchReader, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
         """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.
 
         `by_key` maps each scanned address or URL to the ids of its jobs. A record about anything else is
@@ -371,7 +383,7 @@ class SharedProcessBatch(ProgramBatch):
         if not line.strip():
             return
         try:
-            parsed = self._mode.read(line)
+            parsed = reader.read(line)
         except MalformedRecord as error:
             # The line could belong to any job, so all of them are incomplete.
             for job_ids in by_key.values():

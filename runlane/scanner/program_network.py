@@ -1,5 +1,6 @@
 """The DNS server that an external scan program uses, and the proxy that restricts its connections."""
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -10,7 +11,7 @@ import dns.resolver
 from runlane.probes.proxy import EgressProxy
 from runlane.probes.resolver import DnsLookupError, Resolver
 from runlane.scanner.address_pinning import create_egress, parse_resolver
-from runlane.tools.adapters.adapter import Adapter, PerJob, RawRecord, ToolContext, ToolJob, ToolOutcome
+from runlane.tools.adapters.adapter import Adapter, RawRecord, ToolContext, ToolJob, ToolOutcome
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.outcomes import JobReason
 
@@ -63,11 +64,14 @@ async def open_network(
         return
     addresses = {host: job.address for job in jobs if job.address for host in (job.host, job.address)}
     dns_server = parse_resolver(resolver)
-    if isinstance(adapter.execution, PerJob):
-        # nuclei resolves the name itself for TLS templates, and may pick another of its addresses.
+
+    async def add_other_addresses(host: str) -> None:
+        # The programs resolve a name themselves for some connections, and may pick another of its addresses.
         with suppress(DnsLookupError):
-            others = await Resolver(dns_server).addresses(jobs[0].host)
-            addresses |= dict.fromkeys(others, addresses[jobs[0].host])
+            for other in await Resolver(dns_server).addresses(host):
+                addresses.setdefault(other, addresses[host])
+
+    await asyncio.gather(*map(add_other_addresses, addresses.keys() - addresses.values()))
     async with EgressProxy(create_egress(options), addresses, dns_server=dns_server) as proxy:
         yield ProgramNetwork(resolver, proxy)
 

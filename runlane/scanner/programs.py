@@ -100,6 +100,7 @@ async def private_folder(root: Path) -> AsyncIterator[Path]:
 
 def _write_files(folder: Path, files: Mapping[str, bytes]) -> None:
     for name, content in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
         write_private(folder / name, content)
 
 

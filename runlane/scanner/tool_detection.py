@@ -1,9 +1,11 @@
 """Detection of the toolsets (groups of scan tools) that this host can run, at worker startup."""
 
 import asyncio
+import os
 import re
 import shutil
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -16,7 +18,7 @@ from runlane.scanner.children import ChildSpec, Launcher
 from runlane.scanner.confinement import ResourceLimits
 from runlane.scanner.programs import private_folder
 from runlane.tools import TOOLS
-from runlane.tools.adapters import PROGRAMS
+from runlane.tools.adapters import PROGRAMS, required_programs
 from runlane.tools.adapters.adapter import Program, ToolContext
 
 log = structlog.get_logger(__name__)
@@ -58,19 +60,33 @@ async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: P
         paths: dict[str, str] = {}
         versions: dict[str, str] = {}
         try:
-            for name in tools:
-                for program in PROGRAMS[name]:
-                    names = (program.name, *program.aliases)
-                    path, version = await find_program(program, names, launcher, work_dir)
-                    paths[program.name] = path
-                    versions.setdefault(name, version)
+            for program in required_programs(toolset):
+                names = (program.name, *program.aliases)
+                paths[program.name], versions[program.name] = await find_program(
+                    program, names, launcher, work_dir
+                )
         except Unavailable as error:
             detected.disabled[toolset] = error.detail
         else:
             detected.slots[toolset] = count
             detected.paths.update(paths)
-            detected.versions.update(versions)
+            detected.versions.update({name: versions[PROGRAMS[name][0].name] for name in tools})
     return detected
+
+
+def find_executables(names: Sequence[str]) -> list[str]:
+    """Return each name's first match on PATH, ignoring the unrelated command of the Python package httpx."""
+    paths = []
+    for name in names:
+        matches = (shutil.which(name, path=folder) for folder in os.get_exec_path())
+        paths += [path for path in matches if path and not _is_python_httpx(path)][:1]
+    return paths
+
+
+def _is_python_httpx(path: str) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return b"from httpx import main" in file.read(1_024)
+    return False
 
 
 async def find_program(
@@ -85,7 +101,7 @@ async def find_program(
         Unavailable: Every candidate is missing, is a different program or fails the self-test.
     """
     problems, untested = [], []
-    for path in filter(None, map(shutil.which, names)):
+    for path in find_executables(names):
         try:
             version = await _read_version(program, path, launcher)
             await _run_self_test(program, path, launcher, work_dir)

@@ -15,7 +15,7 @@ from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS, Tool, Toolset
 from runlane.tools.adapters import ADAPTERS, PROGRAMS
-from runlane.tools.adapters.adapter import PerBatch, PerJob
+from runlane.tools.adapters.adapter import Adapter, PerBatch, PerJob
 from runlane.tools.connectors import read_manifest
 
 BatchFactory: TypeAlias = Callable[[BatchSpec, Callable[[], None]], ToolBatch]
@@ -58,16 +58,18 @@ def resolve_tool(
         return AvailableTool(
             tool, tool.version, lambda spec, on_finished: ProbeBatch(programs.launcher, spec, on_finished)
         )
+    return AvailableTool(tool, programs.versions[tool.name], partial(create_program_batch, programs, adapter))
 
-    def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
-        match adapter.execution:
-            case PerJob() as mode:
-                runner = ProgramRunner(programs, adapter, spec.mark, spec.limits.batch_output_bytes)
-                return PerJobBatch(runner, spec, adapter, mode, on_finished)
-            case PerBatch() as mode:
-                return SharedProcessBatch(programs, spec, adapter, mode, on_finished)
 
-    return AvailableTool(tool, programs.versions[tool.name], create_batch)
+def create_program_batch(
+    host: ProgramHost, adapter: Adapter, spec: BatchSpec, on_finished: Callable[[], None] = lambda: None
+) -> PerJobBatch | SharedProcessBatch:
+    match adapter.execution:
+        case PerJob() as mode:
+            runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
+            return PerJobBatch(runner, spec, adapter, mode, on_finished)
+        case PerBatch() as mode:
+            return SharedProcessBatch(host, spec, adapter, mode, on_finished)
 
 
 def _resolve_connector(

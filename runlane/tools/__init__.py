@@ -132,6 +132,17 @@ _per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, s
 _per_job = partial(
     Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, slots=2, max_batch=6, large_max_batch=12
 )
+# nmap's version probes and scripts mostly wait for answers, and they ignore its --max-rate.
+_nmap_follow_up = partial(
+    _per_job,
+    timeout_s=300,
+    toolset=Toolset.NMAP,
+    rate_control=RateControl.UNSUPPORTED,
+    parallelism=12,
+    min_batch=12,
+    max_batch=25,
+    large_max_batch=50,
+)
 
 
 _ALL: Final = (
@@ -155,7 +166,14 @@ _ALL: Final = (
     _per_batch(
         "httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX, min_batch=25
     ),
-    _per_job("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI),
+    _per_batch(
+        "nuclei",
+        Category.VULNERABILITIES,
+        FanOut.SERVICES,
+        timeout_s=900,
+        toolset=Toolset.NUCLEI,
+        min_batch=25,
+    ),
     _per_batch(
         "katana",
         Category.URL_DISCOVERY,
@@ -173,6 +191,8 @@ _ALL: Final = (
         rate_control=RateControl.PASSIVE,
     ),
     _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
+    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.ASSETS),
+    _nmap_follow_up("nmapcheck", Category.VULNERABILITIES, FanOut.SERVICES),
     Tool(
         "screenshot",
         Category.SCREENSHOT,

@@ -521,7 +521,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
             "starts with a letter or digit."
         )
     sent_url = fields.excerpt("url", MAX_URL_LENGTH)
-    url = _parse_sent_url(sent_url) if sent_url else None
+    url = parse_sent_url(sent_url) if sent_url else None
     host = url.host if url else fields.host("host")
     port = url.port if url else fields.integer_or_none("port", 1, 65_535)
     protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
@@ -552,7 +552,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     )
 
 
-def _parse_sent_url(text: str) -> Url:
+def parse_sent_url(text: str) -> Url:
     """Normalize a URL to which a scanner sent a request.
 
     Unlike `parse_url`, this removes credentials, percent-encodes whitespace and truncates an overlong URL.

@@ -19,6 +19,7 @@ from runlane.core.errors import Invalid, TooLarge
 from runlane.tools import RECORD_PARSERS
 from runlane.tools.adapters import httpx, naabu, nmap_xml, nuclei
 from runlane.tools.adapters.adapter import RawRecord
+from runlane.tools.adapters.nmap_findings import ScriptTarget, read_findings, read_other_output
 from runlane.tools.adapters.projectdiscovery import text_or_none
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 from runlane.tools.outcomes import add_rejection
@@ -268,6 +269,12 @@ def _read_nmap(text: str) -> ScanFile:
     def on_element(element: Element, ancestors: Sequence[Element]) -> None:
         if element.tag in {"port", "hostscript"} and len(ancestors) > 1:
             _read_nmap_results(file, parser.line, element, ancestors[1], ancestors[0])
+        elif element.tag == "script" and ancestors[-1].tag in {"prescript", "postscript"}:
+            with file.reading(parser.line):
+                raise MalformedRecord(f"The output of the script {element.get('id')!s:.60} names no host.")
+        elif element.tag == "os" and element.find("osmatch") is not None:
+            with file.reading(parser.line):
+                raise MalformedRecord("Guesses of the operating system are not imported.")
         elif element.tag == "host" and ancestors and _has_responded(element):
             with suppress(MalformedRecord):  # Its ports have been rejected with this reason.
                 file.entries.append(_read_nmap_host(element, ancestors[0]))
@@ -309,12 +316,24 @@ def _read_nmap_results(file: ScanFile, line: int, element: Element, host: Elemen
                 )
             entry = _read_nmap_host(host, root)
             file.add(replace(entry, record=nmap_xml.read_port(element, str(entry.address))))
-    for finding in nmap_xml.read_script_findings(element):
+    for script in element.iterfind("script[@id!='banner']"):  # The banner is part of the port's record.
+        findings: list[RawRecord] = []
         with file.reading(line):
             entry = _read_nmap_host(host, root)
-            record = {
-                **finding,
-                "host": entry.host,
-                **(nmap_xml.read_port_number(element) if is_port else {}),
-            }
-            file.add(replace(entry, category=Category.VULNERABILITIES, record=record))
+            target = _find_script_target(entry.host, script, element, host)
+            findings = list(read_findings(script, target)) or [read_other_output(script, target)]
+        for finding in findings:
+            with file.reading(line):
+                file.add(replace(entry, category=Category.VULNERABILITIES, record=finding))
+
+
+def _find_script_target(name: str, script: Element, parent: Element, host: Element) -> ScriptTarget:
+    if parent.tag == "port":
+        port, service = nmap_xml.read_port_number(parent), nmap_xml.attribute(parent, "service", "name") or ""
+        is_tls = nmap_xml.attribute(parent, "service", "tunnel") == "ssl" or service.startswith("https")
+        return ScriptTarget(name, port["port"], port["protocol"], is_tls)
+    # nmap lists SMB scripts under the host. They use the first of these ports that is open.
+    for number in (445, 139) if script.get("id", "").startswith("smb") else ():
+        if host.find(f"ports/port[@portid='{number}']/state[@state='open']") is not None:
+            return ScriptTarget(name, number)
+    return ScriptTarget(name)

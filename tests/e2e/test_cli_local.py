@@ -113,7 +113,7 @@ async def session(tmp_path_factory: pytest.TempPathFactory) -> Session:
     folder = tmp_path_factory.mktemp("session")
     state, page, port = folder / "state", folder / "report.html", free_port(SITE)
     url, results = f"http://{SITE}:{port}/", {}
-    scan = ("scan", url, "--ports", str(port), "--fail-on", "critical")
+    scan = ("scan", "--no-external", url, "--ports", str(port), "--fail-on", "critical")
     write_files(folder, {"www/index.html": "<title>Shop</title>", "www/.env": "APP_KEY=a\nDB_PASSWORD=b\n"})
 
     async def run(name: str, *arguments: str) -> None:

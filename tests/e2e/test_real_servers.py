@@ -236,7 +236,9 @@ class Scans:
 async def scan(installation: Installation, folder: Path, *, changed: bool) -> Snapshot:
     report = folder / "report.json"
     await installation.command(
-        *("scan", ZONE, OPEN_ZONE, f"typo.{OPEN_ZONE}", "--ports", PORTS, "--report", str(report)),
+        "scan",
+        "--no-external",
+        *(ZONE, OPEN_ZONE, f"typo.{OPEN_ZONE}", "--ports", PORTS, "--report", str(report)),
         *("--allow", f"{NETWORK}.0/24", "--allow", "::1/128", "--resolver", f"{ADDRESS['ns1']}:{DNS}"),
     )
     items = installation.api.items

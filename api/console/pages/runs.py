@@ -106,6 +106,8 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
             parts.append(f"blocked: {run.blocked_reason}")
         elif left_s:
             parts.append(f"about {duration(left_s)} left")
+    if outcome:
+        parts += [f"{program.name} {program.status}" for program in outcome.programs]
     if outcome and outcome.rejected_records:
         parts.append(f"{plural(outcome.rejected_records, 'result')} rejected")
     if outcome and outcome.gaps:

@@ -94,9 +94,6 @@ def start(
         body["priority"] = priority
         if name:
             body["name"] = name
-        if definition == "external_tools":
-            for problem in get_field(client.post(f"{PATH}?plan=true", body), "missing", list[str]):
-                note(f"A step of this run cannot start yet: {problem}.")
         started = client.post(PATH, body, idempotent=True)
     run_id = str(started["run_id"])
     if not as_json and (url := _temporal_url(run_id)):

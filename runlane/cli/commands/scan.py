@@ -49,6 +49,15 @@ def scan(
         bool, typer.Option("--default-logins", help="Try vendors' default passwords. May lock accounts.")
     ] = False,
     definition: Definition = DEFAULT_DEFINITION,
+    no_external: Annotated[
+        bool, typer.Option("--no-external", help="Do not use nmap, nuclei or other installed programs.")
+    ] = False,
+    templates: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--nuclei-templates", exists=True, help="Add your own template file or folder. Repeatable."
+        ),
+    ] = None,
     options: Options = None,
     resolver: Annotated[
         str | None, typer.Option("--resolver", metavar="ADDR", help="DNS server, as IP or IP:PORT.")
@@ -87,6 +96,8 @@ def scan(
         exclude=exclude or (),
         rate_per_s=rate,
         definition=definition,
+        no_external=no_external,
+        templates=templates or (),
         options=options or (),
         default_logins=default_logins,
         reports=reports or (),

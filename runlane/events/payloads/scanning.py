@@ -128,7 +128,8 @@ class JobReleased(JobPayload):
 class JobSkipped(JobPayload):
     """A job was skipped and never ran.
 
-    `reason` is `upstream_failed` if a dependency failed, or `out_of_scope` if the job is excluded from
+    `reason` is `upstream_failed` if a dependency failed, `no_worker` if no worker has the tool of an optional
+    step, or `out_of_scope` if the job is excluded from
     scanning.
     """
 

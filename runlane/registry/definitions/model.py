@@ -1,7 +1,7 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, jobs: {id: {name?, run,
-needs?, config?, config_profile?, tolerance?}}}`.
+needs?, config?, config_profile?, tolerance?, optional?}}}`.
 
 Each entry of `on` is an event name, or an object with `event` and filters such as `tags`. A filter is a list
 of values, and an event must match one value of every filter. Validation reports all errors at once, each with
@@ -163,6 +163,7 @@ class _StepDocument(StrictModel):
     config: dict[str, object] = Field({})
     config_profile: str = Field("", max_length=100)
     tolerance: str | None = None
+    optional: bool = False
 
     @field_validator("tolerance", mode="before")
     @classmethod
@@ -193,6 +194,8 @@ class StepDefinition:
     tolerance: str | None = None
     connector: Connector | None = None
     """Set if the tool is a connector."""
+    is_optional: bool = False
+    """Whether the run continues without the step if its tool is missing or fails."""
 
     @property
     def tool_name(self) -> str:
@@ -372,6 +375,7 @@ def parse_definition(
             config_profile=step.config_profile or None,
             tolerance=step.tolerance,
             connector=connectors.get(step.run),
+            is_optional=step.optional,
         )
         for step_id, step in document.jobs.items()
     )
@@ -465,6 +469,8 @@ def _step_json(step: StepDefinition) -> dict[str, object]:
         raw["config_profile"] = step.config_profile
     if step.tolerance:
         raw["tolerance"] = step.tolerance
+    if step.is_optional:
+        raw["optional"] = True
     return raw
 
 
@@ -487,35 +493,41 @@ def _builtin_step(name: str, tool: str, *needs: str) -> dict[str, object]:
     return {"name": name, "run": tool, "needs": list(needs), "tolerance": "99%"}
 
 
+def _optional_step(name: str, tool: str, *needs: str) -> dict[str, object]:
+    return {"name": name, "run": tool, "needs": list(needs), "optional": True}
+
+
+def _probe_steps(names_step: str) -> dict[str, object]:
+    return {
+        "ports": _builtin_step("Open ports", "portprobe", names_step),
+        "http": _builtin_step("Web services", "webprobe", "ports"),
+        "urls": _builtin_step("URLs", "webcrawl", "http"),
+        "findings": _builtin_step("Web checks", "webcheck", "http"),
+        "dns_checks": _builtin_step("DNS checks", "dnscheck", names_step),
+        "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
+    }
+
+
+_SUBDOMAINS: Final = {"subdomains": _builtin_step("Subdomains", "dnsprobe")}
+_SUBFINDER: Final = {"subfinder": _optional_step("subfinder", "subfinder", "subdomains")}
+_PROGRAM_STEPS: Final = {
+    "nmap": _optional_step("nmap versions", "nmapprobe", "ports"),
+    "nmap_scripts": _optional_step("nmap scripts", "nmapcheck", "ports"),
+    "httpx": _optional_step("httpx", "httpx", "http"),
+    "katana": _optional_step("katana", "katana", "http"),
+    "nuclei": _optional_step("nuclei", "nuclei", "nmap", "httpx"),  # Their products select its templates.
+}
+
 BUILTIN: Final[Mapping[str, Definition]] = {
-    "domain_discovery": parse_definition(
-        {
-            "name": "domain_discovery",
-            "jobs": {
-                "subdomains": _builtin_step("Subdomains", "dnsprobe"),
-                "ports": _builtin_step("Open ports", "portprobe", "subdomains"),
-                "http": _builtin_step("Web services", "webprobe", "ports"),
-                "urls": _builtin_step("URLs", "webcrawl", "http"),
-                "findings": _builtin_step("Web checks", "webcheck", "http"),
-                "dns_checks": _builtin_step("DNS checks", "dnscheck", "subdomains"),
-                "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
-            },
-        }
-    ),
-    "external_tools": parse_definition(
-        {
-            "name": "external_tools",
-            "jobs": {
-                "subdomains": _builtin_step("Subdomains", "dnsprobe"),
-                "passive": _builtin_step("Passive subdomains", "subfinder", "subdomains"),
-                "ports": _builtin_step("Open ports", "nmap", "passive") | {"config": {"services": True}},
-                "http": _builtin_step("Web services", "httpx", "ports"),
-                "urls": _builtin_step("URLs", "katana", "http"),
-                "findings": _builtin_step("Vulnerabilities", "nuclei", "http"),
-                "dns_checks": _builtin_step("DNS checks", "dnscheck", "passive"),
-                "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
-            },
-        }
-    ),
+    name: parse_definition({"name": name, "jobs": steps})
+    for name, steps in (
+        ("domain_discovery", {**_SUBDOMAINS, **_probe_steps("subdomains"), **_PROGRAM_STEPS}),
+        ("builtin_only", {**_SUBDOMAINS, **_probe_steps("subdomains")}),
+        # subfinder sends the domain to third parties, so it is not part of the default.
+        (
+            "third_party_discovery",
+            {**_SUBDOMAINS, **_SUBFINDER, **_probe_steps("subfinder"), **_PROGRAM_STEPS},
+        ),
+    )
 }
 """The built-in definitions, by name."""

@@ -94,13 +94,14 @@ WITH missing AS (
     (array_agg(job.run_id ORDER BY job.observed_at DESC))[1] AS run_id
   FROM json_to_recordset($1::text::json) AS job (
     workspace_id uuid, asset_id uuid, run_id uuid, tool_id text, observed_at timestamptz, port int, path text,
-    checks text[], profile_key bytea, inconclusive text[], inconclusive_checks text[])
+    checks text[], profile_key bytea, inconclusive text[], inconclusive_checks text[], tags text[])
   CROSS JOIN LATERAL (
     SELECT * FROM vulnerabilities v
     WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")} AND v.{IS_OPEN}
     OFFSET 0) v
   WHERE v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
-    AND (v.profile_key = job.profile_key AND v.check_id <> ALL (job.inconclusive_checks)
+    AND v.check_id <> ALL (job.inconclusive_checks)
+    AND (v.profile_key = job.profile_key AND (cardinality(job.tags) = 0 OR v.tags && job.tags)
          OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks) AND v.port IS NOT DISTINCT FROM job.port
             AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)
   GROUP BY v.id
@@ -200,6 +201,7 @@ async def _close(
             "port": coverage.port,
             "path": coverage.path,
             "checks": coverage.checks,
+            "tags": coverage.tags,
             "inconclusive_checks": coverage.inconclusive_checks,
             "inconclusive": inconclusive_urls(job.coverage),
         }

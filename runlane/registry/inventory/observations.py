@@ -390,6 +390,8 @@ class CheckCoverage:
     """An identifier for the set of checks that ran, for a tool that cannot list them individually."""
     inconclusive_checks: tuple[str, ...] = ()
     """Checks of the profile that gave no answer."""
+    tags: tuple[str, ...] = ()
+    """If set, only the profile's checks with one of these tags ran."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.
@@ -413,6 +415,7 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
             fields.texts("checks", 200, MAX_CHECKS),
             fields.excerpt("profile", 16_384),
             fields.texts("inconclusive_checks", 200, MAX_CHECKS),
+            fields.texts("tags", 100, MAX_CHECKS),
         )
         if coverage.get("url") is None:
             port = fields.integer_or_none("port", 1, 65_535)

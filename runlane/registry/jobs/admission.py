@@ -28,6 +28,7 @@ from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.assets import ensure_primary_assets
+from runlane.registry.jobs.nmap_subjects import select_nmap_subjects
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
@@ -122,9 +123,13 @@ WHERE run_id = $1 AND step_id = $2 AND {step_allows_sql(StepVerb.OPEN)}
 HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"
 """SQL for whether options refer to secrets. Such jobs never run on workers that workspaces share."""
 
+_HAS_TEMPLATES: Final = "s.config ? 'templates'"
+"""SQL for whether options contain nuclei templates, which could reach into a shared worker's network."""
+
 _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
-       t.fans_out, t.toolset, t.category, t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
+       t.fans_out, t.toolset, t.category,
+       t.workspace_id IS NOT NULL OR {HAS_SECRETS} OR {_HAS_TEMPLATES} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared
@@ -287,6 +292,7 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
         subjects = [row for row in rows if row.get("confirmed_service") not in NON_WEB_SERVICES]
     elif step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].names_only:
         subjects = [row for row in rows if parse_address(row["spec"]["host"]) is None]
+    subjects = await select_nmap_subjects(conn, step["workspace_id"], step["tool_id"], subjects)
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])
     return await conn.fetch(

@@ -14,12 +14,13 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import locks
+from runlane.db import commands, locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
-from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
+from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, is_optional_sql
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
+from runlane.registry.lifecycle.states import NO_WORKER
 from runlane.registry.lifecycle.step_graph import (
     BATCHES_PER_SLOT,
     LARGE_STEP,
@@ -27,13 +28,13 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     min_batch_size,
 )
-from runlane.registry.policies import concurrency, rate_limits
+from runlane.registry.policies import concurrency, exclusions, rate_limits
 from runlane.registry.policies.blackouts import defer_step_jobs
 from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
-from runlane.tools import TOOLS
+from runlane.tools import TOOLS, Toolset
 from runlane.tools.workloads import runs_sequentially
 
 MAX_DUE_COUNT: Final = 10_000
@@ -106,6 +107,13 @@ FOR UPDATE SKIP LOCKED
 _HAS_LIVE_JOBS = f"""
 SELECT $2::text IS NOT DISTINCT FROM (
   SELECT step_id FROM jobs WHERE run_id = $1 AND step_id >= $2 AND {LIVE_JOB} ORDER BY step_id LIMIT 1)
+"""
+
+_PENDING_IN_ZONES = f"""
+SELECT ARRAY(
+  SELECT id FROM jobs
+  WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING} AND {ZONE_SQL} = ANY($3::uuid[])
+  FOR UPDATE SKIP LOCKED)
 """
 
 _NEXT_DUE = f"""
@@ -240,6 +248,8 @@ class BatchSelector:
         routes = await routing.load_routes(conn, call.workspace_id, self._toolset, allow_shared=allow_shared)
         await routing.recall_stranded_jobs(conn, call.run_id, self._step_id, call.workflow_id, routes, queues)
         self._routes, self._zones = routes, routes.live_zones
+        if self._step["is_optional"]:
+            await self._skip_unserved_jobs()
         shared_capacity = await self._apply_fair_share()
         rates = await self._apply_rate_limits() if self._step["has_rates"] else None
         limit = await self._apply_job_limits(capacity) if self._step["is_limited"] else JobCapacity()
@@ -271,6 +281,17 @@ class BatchSelector:
         if not self._has_other_zones:
             return [] if self._routes.is_served else [describe_no_worker(self._toolset)]
         return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
+
+    async def _skip_unserved_jobs(self) -> None:
+        """Skip the jobs whose online workers all lack the tool. Jobs without any online worker still wait."""
+        conn, call = self._conn, self._call
+        online = await routing.load_routes(
+            conn, call.workspace_id, Toolset.PROBE, allow_shared=self._step["allow_shared"]
+        )
+        zones = [zone for zone in online.live_zones if zone not in self._zones]
+        if zones and (job_ids := await conn.fetchval(_PENDING_IN_ZONES, call.run_id, self._step_id, zones)):
+            await exclusions.skip_jobs(conn, job_ids, NO_WORKER)
+            await commands.nudge_nowait(conn, [call.workflow_id])  # It may be waiting for their batches.
 
     async def _apply_fair_share(self) -> int | None:
         """Return how many more batches this workspace may send to the workers that all workspaces share.
@@ -455,7 +476,7 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
        CASE WHEN s.admitted_at IS NOT NULL OR s.jobs_total > {LARGE_STEP} THEN s.jobs_total
             ELSE (SELECT count(*) FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
        END AS expected_jobs,
-       w.allow_shared, h.blocked_reason, h.priority,
+       w.allow_shared, h.blocked_reason, h.priority, {is_optional_sql("s")} AS is_optional,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,

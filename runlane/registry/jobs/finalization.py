@@ -24,11 +24,12 @@ from uuid import UUID
 from runlane.db import commands
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.events import scrub_text
-from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, job_allows_sql
+from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, is_optional_sql, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
     FREE_OUTCOMES,
     JOBS,
+    MAX_FAILURES,
     MAX_FREE_ATTEMPTS,
     MAX_LOSSES,
     QUARANTINED,
@@ -42,6 +43,9 @@ from runlane.tools.outcomes import JobReason, parse_reason
 
 MAX_MERGE_FAILURES: Final = 3
 """Failed merges after which a job fails. Source: job registry specification, "Results" (three attempts)."""
+
+MAX_OPTIONAL_FAILURES: Final = 2
+"""Failed attempts allowed per job of an optional step, so that a broken program barely delays its run."""
 
 MAX_PARTIAL_CHARS: Final = 16_384
 
@@ -105,6 +109,8 @@ class OpenAttempt(NamedTuple):
     is_complete: bool
     is_reachable: bool
     result_id: UUID | None
+    is_optional: bool
+    """Whether the job's step is optional. It is looked up only if the worker reported a problem."""
     staged: Outcome | None
     coverage: Mapping[str, object]
     body_key: tuple[UUID, int]
@@ -147,7 +153,9 @@ _ATTEMPTS = f"""
 SELECT j.id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id, j.asset_id,
        j.service_id, j.dispatch_id, j.worker_id, a.claimed_at, a.observed_at, a.staged_at, j.failures,
        j.failures_before, j.free_attempts, j.losses, a.merge_failures, a.staged_error, a.is_complete IS TRUE,
-       a.is_reachable IS TRUE, a.result_id, a.staged_outcome, a.coverage, coalesce(a.body_job_id, j.id),
+       a.is_reachable IS TRUE, a.result_id,
+       CASE WHEN a.staged_outcome <> '{Outcome.COMPLETED}' THEN {is_optional_sql("j")} ELSE false END,
+       a.staged_outcome, a.coverage, coalesce(a.body_job_id, j.id),
        coalesce(a.body_attempt, j.attempt), a.staged_reason, a.staged_rejections
 FROM job_attempts a
 CROSS JOIN LATERAL (SELECT * FROM jobs WHERE id = a.job_id OFFSET 0) j
@@ -299,9 +307,12 @@ def decide(
     If the job fails and `error` is not given, a default message is used. `lost_incarnations` is the number of
     worker processes that died while running the job.
     """
+    if attempt.is_optional and outcome is Outcome.REJECTED:  # The worker cannot start the program.
+        outcome = Outcome.TOOL_FAILED
+    forfeited = MAX_FAILURES - MAX_OPTIONAL_FAILURES if attempt.is_optional else 0
     transition = decide_transition(
         outcome,
-        failures=attempt.failures + attempt.failures_before,
+        failures=attempt.failures + attempt.failures_before + forfeited,
         free_attempts=attempt.free_attempts,
         worker_losses=lost_incarnations,
         jitter=random.uniform(-1, 1),  # noqa: S311  # Not used for security.

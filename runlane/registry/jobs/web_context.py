@@ -1,4 +1,4 @@
-"""Inventory details that are passed to the built-in web scanners when a worker claims their jobs."""
+"""Inventory details that are passed to web scanners when a worker claims their jobs."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -7,11 +7,12 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.tools.paths import MAX_KNOWN_URLS
 
-_WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot"})
+_WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot", "nuclei"})
 
 _CONTEXT: Final = """
 SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'domain', CASE WHEN t.kind = 'domain' THEN t.value END,
+  'url', CASE WHEN j.tool_id = 'nuclei' AND s.web_seen_at IS NOT NULL THEN s.url END,
   'was_web', CASE WHEN j.tool_id = 'webprobe' THEN s.web_seen_at IS NOT NULL END,
   'known_urls', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
     SELECT DISTINCT v.url FROM vulnerabilities v
@@ -32,9 +33,10 @@ async def get_web_context(
 ) -> dict[UUID, dict[str, object]]:
     """Return, by job id, the inventory's details about the service that each web scan job will scan.
 
-    The result is empty if `tool_id` is not a built-in web scanner. A job's details may have these keys:
+    The result is empty if `tool_id` needs no details. A job's details may have these keys:
 
     - `domain`: the target's domain.
+    - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
     - `known_urls`: the URLs of the service's open findings.
     """

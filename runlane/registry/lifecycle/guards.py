@@ -48,3 +48,9 @@ LIVE_JOB: Final = "completed_at IS NULL"
 Statements that search for such jobs include it so that the planner uses those indexes. Lookups by id omit it
 and use only their status guard, which keeps them on the primary key.
 """
+
+
+def is_optional_sql(row: str) -> str:
+    """Build a SQL condition for whether the step of `row`, an alias of `jobs` or `run_steps`, is optional."""
+    return f"""(SELECT run.definition -> 'jobs' -> {row}.step_id ->> 'optional' IS NOT NULL
+  FROM job_histories run WHERE run.workspace_id = {row}.workspace_id AND run.id = {row}.run_id)"""  # noqa: S608

@@ -142,6 +142,9 @@ class Outcome(StrEnum):
     STALE = "stale"
 
 
+NO_WORKER: Final = "no_worker"
+"""The skip reason for a job of an optional step whose tool is on none of the workers that may run it."""
+
 MAX_FAILURES: Final = 4
 """Failed attempts allowed per job. Source: job registry specification, "When something goes wrong"."""
 

@@ -44,6 +44,7 @@ from runlane.registry.targets.service import create_imported_targets
 from runlane.tools import TOOLS, Category
 from runlane.tools.addresses import is_allowed, parse_address
 from runlane.tools.outcomes import add_rejection, sum_rejections
+from runlane.tools.records import parse_sent_url
 from runlane.tools.scan_files import ScanEntry, ScanFile
 
 MAX_HOSTS: Final = 10_000
@@ -229,6 +230,8 @@ async def _assign_targets(
 
 def _at_address(entry: ScanEntry) -> ScanEntry:
     record = entry.record and {**entry.record, "host": entry.address}
+    if record and isinstance(url := record.get("url"), str):
+        record = {**record, "url": str(replace(parse_sent_url(url), host=str(entry.address)))}
     return replace(entry, host=str(entry.address), record=record)
 
 

@@ -11,8 +11,9 @@ from uuid import UUID
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
-from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
+    NO_WORKER,
     OUT_OF_SCOPE,
     QUARANTINED,
     RUNS,
@@ -20,7 +21,9 @@ from runlane.registry.lifecycle.states import (
     RunStatus,
     StepStatus,
 )
+from runlane.registry.policies.rate_limits import RATE_UNSUPPORTED
 from runlane.registry.runs.lookups import RUN_HINT
+from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.tools import Category
 from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
@@ -40,6 +43,8 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.INCOMPLETE: "The result is incomplete",
     OUT_OF_SCOPE: "Excluded, or outside the allowed networks",
     QUARANTINED: "The job repeatedly crashed its worker",
+    NO_WORKER: "No worker that may scan the host has the tool",
+    RATE_UNSUPPORTED: "The tool cannot keep to a rate limit",
     "fatal": "The tool failed with a permanent error",
     "budget": "The tool failed on every attempt",
     "merge": "The result could not be stored",
@@ -81,6 +86,7 @@ class CoverageGap:
 class RunOutcome:
     warning: str | None
     """Why the results as a whole are unreliable. None if the run completed and reached a host."""
+    programs: list[ProgramUsage]
     gaps: list[CoverageGap]
     rejected_records: int
 
@@ -147,6 +153,7 @@ JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.
 JOIN run_targets r ON r.run_id = s.run_id
 JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of
+  AND NOT {is_optional_sql("s")}
 GROUP BY s.step_id, s.position
 ORDER BY s.position
 """
@@ -178,7 +185,8 @@ async def get_run_outcome(
         key = (step_id, JobStatus.SKIPPED.value, _FOUND_LATE)
         subjects = [GapSubject(None, name, None) for name in names]
         gaps[key] = CoverageGap(*key, _DESCRIPTIONS[_FOUND_LATE], jobs, subjects)
-    return RunOutcome(_warning(run), list(gaps.values()), run["rejected_records"])
+    programs = await list_program_usage(conn, workspace_id, run_id)
+    return RunOutcome(_warning(run), programs, list(gaps.values()), run["rejected_records"])
 
 
 def _format_subject(row: Record) -> str:

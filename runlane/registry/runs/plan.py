@@ -122,6 +122,7 @@ class RunDraft:
     allow_shared: bool
     steps: Sequence[_StepRow]
     jobs: Sequence[_JobGroup]
+    optional_steps: frozenset[str]
 
     @property
     def toolsets(self) -> list[str]:
@@ -146,7 +147,8 @@ async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
         jobs = await query.fetch_all(conn, _JOBS, _JobGroup, request.workspace_id, run_id)
     finally:
         await savepoint.rollback()
-    return RunDraft(start.name, steps[0].allow_shared, steps, jobs)
+    optional = frozenset(step.step_id for step in start.definition.steps if step.is_optional)
+    return RunDraft(start.name, steps[0].allow_shared, steps, jobs, optional)
 
 
 async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
@@ -167,7 +169,9 @@ def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
     """
     by_toolset = {entry.toolset: entry for entry in routes}
     steps = [_step_plan(step, draft.jobs, by_toolset[step.toolset]) for step in draft.steps]
-    missing = sorted({text for step in steps for text in step.missing})
+    missing = sorted(
+        {text for step in steps if step.step_id not in draft.optional_steps for text in step.missing}
+    )
     return RunPlan(draft.name, sum(step.jobs for step in steps), steps, missing)
 
 

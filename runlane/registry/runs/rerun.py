@@ -330,7 +330,10 @@ async def _single_job_definition(
     definition = await read_definition(conn, run.workspace_id, run.definition)
     dependents = definition.dependents(step_id) if follow else ()
     # A tolerance meant for many jobs would hide the failure of a single one.
-    steps = (replace(step, tolerance=None) if step.step_id == step_id else step for step in definition.steps)
+    steps = (
+        replace(step, tolerance=None, is_optional=False) if step.step_id == step_id else step
+        for step in definition.steps
+    )
     return Definition(definition.name, tuple(steps)).with_steps({step_id, *dependents})
 
 

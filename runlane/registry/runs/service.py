@@ -39,6 +39,7 @@ from runlane.registry.lifecycle.step_graph import Step, StepCounts, decide_step_
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import STEP_NEEDS, is_step
+from runlane.registry.runs.optional_steps import remove_unavailable_steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +160,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
         )
     if await mark_running(conn, run_id):  # Imports and re-merges scan nothing and are already running.
         run = await _get_run(conn, run_id)
+        await remove_unavailable_steps(conn, run.workspace_id, run_id)
         await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
         return await _read_state(conn, run_id, orphans=[], slow=[])
     await conn.execute(_CLEAR_NUDGE, names.run_workflow_id(run_id), run_id)

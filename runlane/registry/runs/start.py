@@ -318,7 +318,7 @@ async def _write_steps(conn: Connection, run_id: UUID, request: StartRun) -> Non
         [step.name for step in steps],
         [step.tool_id for step in steps],
         [dict(step.config) for step in steps],
-        [step.tolerance for step in steps],
+        ["100%" if step.is_optional else step.tolerance for step in steps],
     )
     if edges := [(step.step_id, need) for step in steps for need in step.needs]:
         step_ids, needs = zip(*edges, strict=True)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from runlane.tools import TOOLS
-from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nuclei, subfinder
+from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nmap_scripts, nuclei, subfinder
 from runlane.tools.adapters.adapter import Adapter, Program
 from runlane.tools.adapters.options import PROVIDER_KEYS, Schema, has_literal_key, schema_errors
 from runlane.tools.adapters.probe_options import PROBE_OPTIONS
@@ -16,6 +16,8 @@ ADAPTERS: Final[Mapping[str, Adapter]] = {
     "nuclei": nuclei.ADAPTER,
     "katana": katana.ADAPTER,
     "nmap": nmap.ADAPTER,
+    "nmapprobe": nmap.VERSION_ADAPTER,
+    "nmapcheck": nmap_scripts.ADAPTER,
 }
 """The adapter of each tool that is not a built-in probe."""
 
@@ -29,7 +31,7 @@ PROGRAMS: Final[Mapping[str, tuple[Program, ...]]] = {
 def required_programs(toolset: str) -> tuple[Program, ...]:
     """Return the programs that a worker needs for a group of tools. The built-in scanners need none."""
     names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in PROGRAMS]
-    return tuple(program for name in names for program in PROGRAMS[name])
+    return tuple(dict.fromkeys(program for name in names for program in PROGRAMS[name]))
 
 
 def option_schema(tool_id: str) -> Schema:

@@ -5,7 +5,7 @@ validated so that they cannot start with a hyphen.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeAlias, cast
 
@@ -14,6 +14,7 @@ from runlane.tools.adapters.options import Schema, ToolOptions
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import MalformedHost, normalize_host
 from runlane.tools.outcomes import JobReason
+from runlane.tools.portlists import MalformedPorts, parse_ports
 from runlane.tools.records import MAX_KNOWN_NAMES, Fields, MalformedRecord
 
 RawRecord: TypeAlias = Mapping[str, object]
@@ -38,6 +39,12 @@ class ToolJob:
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
     other_addresses: tuple[str, ...] = ()
     """The host's remaining addresses, if the worker had to choose `address` among several."""
+    service: str | None = None
+    """The port's protocol inside any TLS, such as `http`, or None if it is unknown."""
+    products: tuple[str, ...] = ()
+    """The software detected on the port. The names come from the scanned host."""
+    open_ports: tuple[int, ...] = ()
+    """The address's open TCP ports, for a tool that examines the results of a port scan."""
 
     @property
     def url_host(self) -> str:
@@ -124,6 +131,8 @@ class Program:
     version_argv: tuple[str, ...]
     version_pattern: str
     """A regular expression that captures the version and rejects unrelated programs of the same name."""
+    install: str
+    """A shell command that installs the program. It is only shown to the user."""
     aliases: tuple[str, ...] = ()
     """Alternative executable names."""
     self_test: Callable[[ToolContext], Command] | None = None
@@ -151,6 +160,29 @@ class KeyedRecord:
     record: RawRecord
 
 
+class BatchReader(Protocol):
+    """A parser for the output of one process that runs several jobs."""
+
+    def read(self, line: bytes, /) -> KeyedRecord | None:
+        """Parse one line. Return None if it has no record, or raise `MalformedRecord`."""
+
+    def conclude(self, job: ToolJob, records: Sequence[RawRecord], result: ProcessResult, /) -> ToolOutcome:
+        """Return a job's outcome after exit code 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class LineReader:
+    """A `BatchReader` for a program whose lines are independent of each other."""
+
+    read: Callable[[bytes], KeyedRecord | None]
+    summarize: Callable[[ToolJob, ToolOptions, Sequence[RawRecord]], ToolOutcome]
+    jobs: Sequence[ToolJob]
+    options: ToolOptions
+
+    def conclude(self, job: ToolJob, records: Sequence[RawRecord], _result: ProcessResult, /) -> ToolOutcome:
+        return self.summarize(job, self.options, records)
+
+
 @dataclass(frozen=True, slots=True)
 class PerBatch:
     """Describes a tool that scans all jobs of a batch in a single process."""
@@ -158,10 +190,11 @@ class PerBatch:
     command: Callable[[Sequence[ToolJob], ToolOptions, ToolContext], Command]
     job_key: Callable[[ToolJob], str]
     """Returns the key that identifies a job in the output. Jobs with the same key share records."""
-    read: Callable[[bytes], KeyedRecord | None]
-    """Parses one line. Returns None if it has no record, or raises `MalformedRecord`."""
-    conclude: Callable[[ToolJob, ToolOptions, Sequence[RawRecord]], ToolOutcome]
-    """Summarizes a job from its records after exit code 0."""
+    reader: Callable[[Sequence[ToolJob], ToolOptions], BatchReader]
+    group_key: Callable[[ToolJob], Hashable] = lambda _job: None
+    """Jobs with different keys need different command lines, and so do not share a process."""
+    setup_errors: Mapping[str, str] = field(default_factory=dict)
+    """Advice by the text on standard error that shows a failure which no job has caused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +218,8 @@ class Adapter:
     """Whether the program reads its configuration from the worker's home folder."""
     address_space_bytes: int | None = 2 * GIB
     """The virtual memory limit, or None for a program that reserves far more than it uses."""
+    skip_reason: Callable[[ToolJob, ToolOptions], str | None] = lambda _job, _options: None
+    """Returns why the program cannot scan a job within its options. The job is then skipped."""
 
 
 class BadTarget(ValueError):
@@ -204,12 +239,23 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         url = None if spec.get("url") is None else fields.url("url")
         port, tls = fields.integer_or_none("port", 1, 65_535), fields.flag("tls")
         names = tuple(map(normalize_host, fields.texts("known_names", 300, MAX_KNOWN_NAMES)))
-    except (MalformedRecord, MalformedHost) as error:
+        service, products = fields.excerpt("service", 100), fields.texts("products", 200, 100)
+        open_ports = tuple(parse_ports(spec["open_ports"])) if "open_ports" in spec else ()
+    except (MalformedRecord, MalformedHost, MalformedPorts) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
         raise BadTarget(f"The URL in the job's target must have the host {host}, not {url.host}.")
     return ToolJob(
-        job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls, names
+        job_id,
+        host,
+        _parse_address(spec.get("address"), host),
+        port,
+        str(url) if url else None,
+        tls,
+        names,
+        service=service,
+        products=products,
+        open_ports=open_ports,
     )
 
 

@@ -1,16 +1,18 @@
 """Adapter for httpx, which probes many web services in one process.
 
-Source: httpx 1.8, `runner/types.go`.
+Source: httpx 1.9, `runner/types.go`.
 """
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
     KeyedRecord,
+    LineReader,
     PerBatch,
     RawRecord,
     ToolContext,
@@ -148,14 +150,14 @@ def _milliseconds(text: str) -> int | None:
 
 
 ADAPTER: Final = Adapter(
-    programs=(program("httpx"),),
+    programs=(program("httpx", "1.9.0"),),
     schema={
         "headers": HEADERS,
         "threads": integer(1, 500),
         "rate": integer(1, 10_000),
         "request_s": integer(1, 60),
     },
-    execution=PerBatch(build_command, _input_line, parse_line, conclude),
+    execution=PerBatch(build_command, _input_line, partial(LineReader, parse_line, conclude)),
     needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

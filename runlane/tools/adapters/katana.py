@@ -5,20 +5,21 @@ Sample: `{"request": {"endpoint": "http://a.example.com/x", "tag": "a"}, "respon
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
     KeyedRecord,
+    LineReader,
     PerBatch,
     RawRecord,
     ToolContext,
     ToolJob,
     ToolOutcome,
-    require_url,
 )
-from runlane.tools.adapters.options import EXCLUDE_PATHS, HEADERS, ToolOptions, integer
+from runlane.tools.adapters.options import EXCLUDE_PATHS, HEADERS, START_URLS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
     header_files,
@@ -29,6 +30,7 @@ from runlane.tools.adapters.projectdiscovery import (
     proxy_arguments,
     read_object,
     resolver_arguments,
+    start_urls,
     text_or_none,
 )
 from runlane.tools.paths import UNSAFE_URL_PATTERN, exclusion_pattern
@@ -67,7 +69,9 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
         *proxy_arguments(context),
         *resolver_arguments(context),
     )
-    return Command(argv, "".join(f"{require_url(job)}\n" for job in jobs).encode(), files=files)
+    return Command(
+        argv, "".join(f"{url}\n" for job in jobs for url in start_urls(job, options)).encode(), files=files
+    )
 
 
 def parse_line(line: bytes) -> KeyedRecord:
@@ -110,16 +114,17 @@ def _source(request: Fields) -> str:
 
 
 ADAPTER: Final = Adapter(
-    programs=(program("katana"),),
+    programs=(program("katana", "1.2.2"),),
     schema={
         "headers": HEADERS,
         "exclude_paths": EXCLUDE_PATHS,
+        "start_urls": START_URLS,
         "depth": integer(1, 10),
         "crawl_s": integer(1, 600),
         "rate": integer(1, 1_000),
         "request_s": integer(1, 60),
     },
-    execution=PerBatch(build_command, job_origin, parse_line, conclude),
+    execution=PerBatch(build_command, job_origin, partial(LineReader, parse_line, conclude)),
     needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

@@ -7,6 +7,7 @@ Sample output: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from runlane.tools import TOOLS
@@ -14,6 +15,7 @@ from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
     KeyedRecord,
+    LineReader,
     PerBatch,
     RawRecord,
     ToolContext,
@@ -90,9 +92,9 @@ def conclude(job: ToolJob, options: ToolOptions, records: Sequence[RawRecord]) -
 
 
 ADAPTER: Final = Adapter(
-    programs=(program("naabu"),),
+    programs=(program("naabu", "2.6.0"),),
     schema={"ports": PORTS, "rate": integer(1, 100_000), "retries": integer(1, 10)},
-    execution=PerBatch(build_command, require_address, parse_line, conclude),
+    execution=PerBatch(build_command, require_address, partial(LineReader, parse_line, conclude)),
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
 )

@@ -4,6 +4,7 @@ The XML is parsed incrementally, so an interrupted scan keeps its records.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -22,6 +23,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.nmap_xml import ElementParser, attribute, read_address, read_port
 from runlane.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
+from runlane.tools.exclusions import parse_denied
 from runlane.tools.outcomes import JobReason, add_rejection
 from runlane.tools.portlists import MAX_PORT, PRINTER_PORTS, format_ports
 from runlane.tools.records import MalformedRecord
@@ -37,28 +39,47 @@ They skip printer ports, where the script's TLS probe would be printed.
 
 
 def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:
-    """Return the nmap command for a job, and a parser for its output.
-
-    It is a TCP connect scan, which needs no privileges and behaves the same for every user.
-    """
+    """Return the nmap command for a job, and a parser for its output."""
     address = require_address(job)
     # Scripts and version detection ignore --max-rate, so a rate limit disables them.
     banners = options.flag("banners", default=True) and not options.rate_per_s
     services = options.flag("services", default=False) and not options.rate_per_s
     ports = format_ports(options.ports("ports"))
     argv = (
+        *(("--script", "banner", "--script-args", _BANNER_ARGUMENTS) if banners else ()),
+        *(("-sV", "--version-light") if services else ()),
+        *(("--max-rate", str(options.rate_per_s)) if options.rate_per_s else ()),
+    )
+    return build_command(address, ports, options, *argv), NmapXmlReader(address, ports)
+
+
+def detect_versions(
+    job: ToolJob, options: ToolOptions, _context: ToolContext
+) -> tuple[Command, OutputReader]:
+    """Return the command that identifies the software on a job's open ports, and a parser for its output."""
+    address, ports = require_address(job), format_ports(_allowed_ports(job, options))
+    arguments = ("-sV", "--version-intensity", str(options.integer("intensity", 2)))
+    return build_command(address, ports, options, *arguments), _VersionReader(address, ports)
+
+
+def _allowed_ports(job: ToolJob, options: ToolOptions) -> list[int]:
+    denied = parse_denied(options.deny).ports
+    return [port for port in job.open_ports if port not in denied]
+
+
+def build_command(address: str, ports: str, options: ToolOptions, *arguments: str) -> Command:
+    """Build a TCP connect scan, which needs no privileges and behaves the same for every user."""
+    argv = (
         *("nmap", "-n", "-Pn", "-sT", "--unprivileged", "--no-stylesheet", "-oX", "-"),
         *("--stats-every", "5s", f"-T{options.integer('timing', 4)}"),
         *("--max-retries", str(options.integer("retries", NMAP_RETRIES))),
         *("--host-timeout", f"{options.integer('host_s', NMAP_HOST_S)}s"),
-        *(("--script", "banner", "--script-args", _BANNER_ARGUMENTS) if banners else ()),
-        *(("-sV", "--version-light") if services else ()),
-        *(("--max-rate", str(options.rate_per_s)) if options.rate_per_s else ()),
+        *arguments,
         *(("-6",) if ":" in address else ()),
         *("-p", ports),
         *("--", address),
     )
-    return Command(argv), NmapXmlReader(address, ports)
+    return Command(argv)
 
 
 class NmapXmlReader:
@@ -135,16 +156,25 @@ class NmapXmlReader:
         return read_port(port, address)
 
 
+class _VersionReader(NmapXmlReader):
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
+        # The port scan decides which ports have closed. A second miss in one run would close them early.
+        return replace(super().conclude(result), complete=False)
+
+
+PROGRAM: Final = Program("nmap", ("nmap", "--version"), r"Nmap version (\S+)", "apt-get install nmap")
+TIMING_OPTIONS: Final = {"timing": integer(1, 5), "retries": integer(0, 10), "host_s": integer(10, 3_600)}
+
 ADAPTER: Final = Adapter(
-    programs=(Program("nmap", ("nmap", "--version"), r"Nmap version (\S+)"),),
-    schema={
-        "ports": PORTS,
-        "timing": integer(1, 5),
-        "retries": integer(0, 10),
-        "host_s": integer(10, 3_600),
-        "banners": FLAG,
-        "services": FLAG,
-    },
+    programs=(PROGRAM,),
+    schema={**TIMING_OPTIONS, "ports": PORTS, "banners": FLAG, "services": FLAG},
     execution=PerJob((scan,)),
     silence_s=30,
+)
+
+VERSION_ADAPTER: Final = Adapter(
+    programs=(PROGRAM,),
+    schema={**TIMING_OPTIONS, "intensity": integer(0, 9)},
+    execution=PerJob((detect_versions,)),
+    skip_reason=lambda job, options: None if _allowed_ports(job, options) else "All open ports are excluded.",
 )

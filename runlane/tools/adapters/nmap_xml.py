@@ -2,11 +2,11 @@
 
 The XML includes text from scanned hosts, so entity declarations are rejected and nesting is limited.
 
-Source: nmap.dtd, and `nselib/vulns.lua` for the reports of vulnerability scripts.
+Source: nmap.dtd.
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
@@ -15,16 +15,12 @@ from runlane.tools.adapters.adapter import RawRecord
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import normalize_host
 from runlane.tools.portlists import PROTOCOLS
-from runlane.tools.records import SEVERITIES, MalformedRecord
+from runlane.tools.records import MalformedRecord
 
 MAX_DEPTH: Final = 32
 """Maximum element nesting. nmap's own output has nine levels."""
 MAX_HOST_ELEMENTS: Final = 500_000
 """The maximum number of XML elements per host, enough to list all 65,535 ports."""
-
-_CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]+")
-_SCORE: Final = re.compile(r"[0-9]{1,2}(\.[0-9]+)?")
-_CVSS_RATINGS: Final = ((9.0, "critical"), (7.0, "high"), (4.0, "medium"), (0.1, "low"), (0.0, "info"))
 
 
 class ElementParser:
@@ -108,7 +104,7 @@ def read_port(port: Element, address: str) -> RawRecord:
         "service": service,
         "product": attribute(port, "service", "product"),
         "version": attribute(port, "service", "version"),
-        "cpe": _texts(port, "service/cpe"),
+        "cpe": texts(port, "service/cpe"),
     }
 
 
@@ -120,60 +116,5 @@ def read_port_number(port: Element) -> RawRecord:
     return {"port": int(number), "protocol": protocol}
 
 
-def read_script_findings(parent: Element) -> Iterator[RawRecord]:
-    """Yield the vulnerabilities that nmap scripts report in the `<script>` children of `parent`.
-
-    These are the results of the `vulners` script and of any script that reports VULNERABLE. The records have
-    no host or port; the caller adds them.
-    """
-    for script in parent.iterfind("script"):
-        check = script.get("id", "").lower()
-        for table in script.iterfind("table"):
-            if check == "vulners":
-                yield from (_read_vulners(row, table.get("key", "")) for row in table.iterfind("table"))
-            elif _value(table, "state").startswith(("VULNERABLE", "LIKELY VULNERABLE")):
-                yield _read_report(check, table, script.get("output", "").strip())
-
-
-def _read_vulners(row: Element, software: str) -> RawRecord:
-    name = _value(row, "id")
-    return {
-        "check": "vulners",
-        "name": name,
-        "discriminator": name,
-        **_rate(_value(row, "cvss"), "info"),
-        "evidence": f"The version of {software} is listed as affected. The flaw itself was not tested.",
-        "cve": _CVE.findall(name),
-        "cpe": [software] if software.startswith("cpe:") else [],
-    }
-
-
-def _read_report(check: str, table: Element, output: str) -> RawRecord:
-    risk = re.search(r"risk factor: (\w+)", output.lower())
-    severity = risk[1] if risk and risk[1] in SEVERITIES else "medium"
-    return {
-        "check": check,
-        "name": _value(table, "title")[:500] or check,
-        "discriminator": _value(table, "title"),
-        **_rate(table.findtext("table[@key='scores']/elem", ""), severity),
-        "description": "\n".join(_texts(table, "table[@key='description']/elem")),
-        "evidence": output,
-        "references": _texts(table, "table[@key='refs']/elem"),
-        "cve": _CVE.findall(" ".join(_texts(table, "table[@key='ids']/elem"))),
-    }
-
-
-def _rate(cvss: str, default_severity: str) -> RawRecord:
-    match = _SCORE.match(cvss)
-    if match is None:
-        return {"severity": default_severity}
-    score = float(match[0])
-    return {"severity": next(name for low, name in _CVSS_RATINGS if score >= low), "cvss_score": score}
-
-
-def _value(table: Element, key: str) -> str:
-    return table.findtext(f"elem[@key='{key}']", "").strip()
-
-
-def _texts(element: Element, path: str) -> list[str]:
+def texts(element: Element, path: str) -> list[str]:
     return [item.text.strip() for item in element.iterfind(path) if item.text]

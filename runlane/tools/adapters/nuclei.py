@@ -1,7 +1,7 @@
-"""Adapter for nuclei, which runs vulnerability templates against a web service.
+"""Adapter for nuclei, which runs vulnerability templates against a batch of open ports.
 
-A scan may miss a known vulnerability because the check for it failed. nuclei's errors and statistics reveal
-such failures. nuclei reports both only per process, so each job gets its own process.
+A scan may miss a known vulnerability because the check for it failed. nuclei's error log reveals such
+failures per port. Its HTTP statistics cover the whole process, so they apply to all of its jobs.
 
 Source: nuclei 3.10, `pkg/output/output.go` and `pkg/output/stats`.
 """
@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Final
 from urllib.parse import urlsplit
@@ -17,16 +18,17 @@ from urllib.parse import urlsplit
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
-    OutputReader,
-    PerJob,
+    KeyedRecord,
+    PerBatch,
     ProcessResult,
     RawRecord,
     ToolContext,
     ToolJob,
     ToolOutcome,
-    require_url,
+    require_port,
 )
-from runlane.tools.adapters.options import FLAG, HEADERS, ToolOptions, integer, word_list
+from runlane.tools.adapters.nuclei_templates import SELECTION_OPTIONS, select_templates
+from runlane.tools.adapters.options import HEADERS, START_URLS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
     header_files,
@@ -35,27 +37,15 @@ from runlane.tools.adapters.projectdiscovery import (
     program,
     proxy_arguments,
     read_object,
+    start_urls,
     text_list,
     text_or_none,
 )
 from runlane.tools.addresses import parse_address
-from runlane.tools.exclusions import parse_denied
+from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
-from runlane.tools.records import SEVERITIES, Fields, MalformedRecord, digest
-from runlane.tools.urls import DEFAULT_PORTS, Url, parse_url
-
-_HARMFUL_TAGS: Final = (
-    "dos",
-    "fuzz",
-    "fuzzing",
-    "brute-force",
-    "bruteforce",
-    "creds-stuffing",
-    "token-spray",
-)
-_OPT_IN_TAGS: Final = {"default_logins": ("default-login", "default-logins"), "intrusive": ("intrusive",)}
-_EXCLUDED_TYPES: Final = ("code", "file", "headless", "javascript", "whois")
-"""Templates that act on the worker's host or contact third parties."""
+from runlane.tools.records import SEVERITIES, Fields, FindingRecord, MalformedRecord, parse_finding_record
+from runlane.tools.urls import DEFAULT_PORTS, parse_url
 
 _MAX_HOST_ERRORS: Final = 30
 """The number of errors on a host after which nuclei silently skips the remaining templates."""
@@ -72,19 +62,19 @@ _STATISTICS_HEADING: Final = re.compile(rb"(?:\x1b\[[0-9;]*m)*(Top Status Codes|
 _STATISTICS_ROW: Final = re.compile(rb"  (.*): ([0-9]{1,12})")
 
 
-def scan(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Return the nuclei command for a job, and a parser for its output.
+def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
+    """Build the nuclei command, with one URL or `host:port` per line on standard input.
 
     nuclei is told to omit raw requests and responses, because they contain cookies and tokens.
     """
     config_args, files = header_files(options, "header", context)
     if context.resolver:
         files[_RESOLVERS_FILE] = f"{context.resolver}\n".encode()
-    selection = _select_templates(options)
+    selection = select_templates(jobs, options)
     argv = (
         *("nuclei", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-raw", "-omit-template"),
-        *("-no-interactsh", "-disable-redirects", *selection),
-        *("-rate-limit", str(options.rate("rate", 50))),
+        *("-no-interactsh", "-no-httpx", "-disable-redirects", *selection.arguments(context.folder)),
+        *("-rate-limit", str(options.rate("rate", min(150, 50 * len(jobs))))),
         *("-concurrency", str(options.integer("concurrency", 15))),
         *("-timeout", str(options.integer("request_s", 10))),
         *config_args,
@@ -94,77 +84,76 @@ def scan(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Comm
         *("-max-host-error", str(_MAX_HOST_ERRORS), "-error-log", f"{context.folder}/{_ERROR_LOG}"),
         *("-http-stats", "-stats", "-stats-json", "-stats-interval", "5"),
     )
-    # Header names are part of the profile: an anonymous scan cannot see what a signed-in one found.
-    profile = digest(*selection, *sorted(options.headers("headers"))).hex()[:16]
-    note = "TCP templates were not run, because nuclei could contact an excluded port or network with them."
-    reader = _NucleiReader(parse_url(require_url(job)), profile, note if _skips_tcp(options) else None)
-    return Command(argv, f"{job.url}\n".encode(), _ERROR_LOG, files), reader
+    stdin = "".join(f"{line}\n" for job in jobs for line in _input_lines(job, options)).encode()
+    return Command(argv, stdin, _ERROR_LOG, files | selection.files)
 
 
-def _skips_tcp(options: ToolOptions) -> bool:
-    """Return whether to skip nuclei's TCP templates, which is necessary if any port or network is excluded.
-
-    These templates could reach an excluded address: they choose their own ports, and their TLS connections
-    bypass the proxy that enforces exclusions.
-    """
-    denied = parse_denied(options.deny)
-    return bool(denied.ports or denied.networks)
+def _input_lines(job: ToolJob, options: ToolOptions) -> list[str]:
+    # Templates append their paths to the input, so only directories are useful.
+    return [url for url in start_urls(job, options) if url.endswith("/")] if job.url else [_job_key(job)]
 
 
-def _select_templates(options: ToolOptions) -> tuple[str, ...]:
-    excluded = {*_HARMFUL_TAGS, *options.words("exclude_tags")}
-    for option, tags in _OPT_IN_TAGS.items():
-        excluded.update(() if options.flag(option, default=False) else tags)
-    filters = {
-        "-exclude-type": {*_EXCLUDED_TYPES, *(["tcp"] if _skips_tcp(options) else [])},
-        "-exclude-tags": excluded,
-        "-tags": set(options.words("tags")),
-        "-severity": set(options.words("severity")),
-    }
-    return tuple(part for flag, words in filters.items() if words for part in (flag, ",".join(sorted(words))))
+def _job_key(job: ToolJob) -> str:
+    return format_endpoint(job.host, require_port(job))
 
 
-class _NucleiReader:
-    def __init__(self, url: Url, profile: str, note: str | None) -> None:
-        self._url = url
-        self._profile = profile
-        self._note = note
+def _skip_reason(job: ToolJob, options: ToolOptions) -> str | None:
+    selection = select_templates([job], options)
+    return (
+        None if selection.has_community or selection.custom else "None of the templates may run on this port."
+    )
+
+
+class NucleiReader:
+    """A parser that assigns the results and errors of one nuclei process to its jobs."""
+
+    def __init__(self, jobs: Sequence[ToolJob], options: ToolOptions) -> None:
+        self._jobs = sorted(jobs, key=require_port)
+        self._selection = select_templates(jobs, options)
         self._is_in_statistics = False
         self._statuses = Counter[int]()
+        self._errors: list[Fields] | None = None
 
-    def feed(self, line: bytes) -> Sequence[RawRecord]:
+    def read(self, line: bytes) -> KeyedRecord | None:
         if _STATISTICS_HEADING.match(line):
             self._is_in_statistics = True
         elif self._is_in_statistics and (row := _STATISTICS_ROW.fullmatch(line)):
             if len(row[1]) == 3 and row[1].isdigit():
                 self._statuses[int(row[1])] += int(row[2])
-        elif line.strip():
-            record = read_finding(read_object(line), default_host=self._url.host)
-            return [record] if record else []
-        return []
+        else:
+            is_one_host = len({job.host for job in self._jobs}) == 1
+            if record := read_finding(read_object(line), self._jobs[0].host if is_one_host else None):
+                return KeyedRecord(self._find_key(parse_finding_record(record)), record)
+        return None
 
-    def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Return the job's outcome after nuclei has exited.
+    def _find_key(self, finding: FindingRecord) -> str:
+        # DNS templates report no port, and TCP templates may choose another one.
+        jobs = [job for job in self._jobs if job.host == finding.host]
+        jobs = jobs or [job for job in self._jobs if job.address == finding.host]
+        return _job_key(min(jobs, key=lambda job: job.port != finding.port)) if jobs else finding.host
+
+    def conclude(self, job: ToolJob, _records: Sequence[RawRecord], result: ProcessResult) -> ToolOutcome:
+        """Return a job's outcome after nuclei has exited.
 
         The outcome lists the templates and URLs whose requests failed. This stops the server from marking a
         known vulnerability as fixed when nuclei merely failed to check it.
         """
-        if "no templates provided" in result.stderr:
-            return ToolOutcome(
-                failure="nuclei has no matching templates. Run `nuclei -update-templates` as the worker's "
-                "user, and check the options 'tags' and 'severity'."
-            )
-        if result.code:
-            return ToolOutcome(failure=f"nuclei exited with code {result.code}.")
-        errors = _read_errors(result.output or b"")
-        http_errors = [error for error in errors if error.values.get("type") == "http"]
-        coverage: dict[str, object] = {"url": self._url.origin, "profile": self._profile}
-        if problem := self._find_problem(http_errors):
+        if self._errors is None:
+            self._errors = _read_errors(result.output or b"")
+        key = _job_key(job)
+        others = {_job_key(other) for other in self._jobs} - {key}
+        errors = [error for error in self._errors if _endpoint(error) not in others]
+        own = [error for error in errors if _endpoint(error) == key]
+        if job.url:  # A web server ends the connections of templates for other protocols.
+            own = [error for error in own if error.values.get("type") == "http"]
+        coverage = {"host": job.host, "port": job.port, **self._selection.coverage}
+        if problem := self._find_problem(job, own):
             reason, note = problem
             is_reachable = reason is not JobReason.UNREACHABLE
             return ToolOutcome(reachable=is_reachable, coverage=coverage, reason=reason, note=note)
-        # Templates that share a request are logged under one of their names, so the URL is needed too.
-        coverage["inconclusive"] = sorted({url[:200] for url in map(self._own_url, http_errors) if url})
+        if job.url:  # Templates that share a request are logged under one of their names.
+            urls = (parse_url(job.url).join(_input(error).replace(" ", "%20")) for error in own)
+            coverage["inconclusive"] = sorted({str(url)[:200] for url in urls if url})
         coverage["inconclusive_checks"] = sorted(
             {
                 _check_id(PurePosixPath(text_or_none(error, "template") or "").name.removesuffix(".yaml"))
@@ -172,25 +161,39 @@ class _NucleiReader:
                 if "connection refused" not in (text_or_none(error, "error") or "")
             }
         )
-        return ToolOutcome(complete=True, reachable=True, coverage=coverage, note=self._note)
+        omitted = self._selection.note
+        return ToolOutcome(
+            complete=True,
+            reachable=True,
+            coverage=coverage,
+            note=omitted,
+            reason=JobReason.INCOMPLETE if omitted else None,
+        )
 
-    def _own_url(self, error: Fields) -> str | None:
-        url = self._url.join((text_or_none(error, "input") or "").replace(" ", "%20"))
-        return str(url) if url and url.origin == self._url.origin else None
-
-    def _find_problem(self, http_errors: Sequence[Fields]) -> tuple[JobReason, str] | None:
-        errors = [error for error in http_errors if self._own_url(error)]
+    def _find_problem(self, job: ToolJob, errors: Sequence[Fields]) -> tuple[JobReason, str] | None:
         outages = sum(self._statuses[status] for status in (502, 503, 504))
-        if errors and not self._statuses:
+        if job.url and errors and not self._statuses:
             return JobReason.UNREACHABLE, f"No request was answered: {text_or_none(errors[0], 'error')}"
-        if self._statuses[429]:
-            return JobReason.RATE_LIMITED, f"{self._statuses[429]} requests got HTTP 429. Lower 'rate'."
-        if outages > _MAX_OUTAGE_RATIO * self._statuses.total():
-            return JobReason.SERVER_ERROR, f"{outages} requests got HTTP 502, 503 or 504."
+        if limited := self._statuses[429]:
+            return JobReason.RATE_LIMITED, f"{limited} requests of the batch got HTTP 429. Lower 'rate'."
+        if outages > _MAX_OUTAGE_RATIO * self._statuses.total() / len(self._jobs):
+            return JobReason.SERVER_ERROR, f"{outages} requests of the batch got HTTP 502, 503 or 504."
         is_permanent = any("permanent" in (text_or_none(error, "kind") or "") for error in errors)
         if is_permanent or len(errors) >= _MAX_HOST_ERRORS:
             return JobReason.INCOMPLETE, f"nuclei may have skipped templates after {len(errors)} errors."
         return None
+
+
+def _input(error: Fields) -> str:
+    return text_or_none(error, "input") or ""
+
+
+def _endpoint(error: Fields) -> str | None:
+    text = _input(error)
+    with suppress(ValueError):
+        parts = urlsplit(text if "://" in text else f"//{text}")
+        return format_endpoint(parts.hostname or "", parts.port or DEFAULT_PORTS.get(parts.scheme))
+    return None
 
 
 def _read_errors(log: bytes) -> list[Fields]:
@@ -280,19 +283,30 @@ def _words(fields: Fields, name: str) -> list[str]:
     return [word.strip() for text in text_list(fields, name) for word in text.split(",") if word.strip()]
 
 
+_PROGRAM: Final = program("nuclei", "3.10.0")
+_NO_TEMPLATES: Final = (
+    "nuclei has no matching templates. Run `nuclei -update-templates` as the worker's user, and check the "
+    "options 'tags' and 'severity'."
+)
+
 ADAPTER: Final = Adapter(
-    programs=(program("nuclei"),),
+    programs=(replace(_PROGRAM, install=f"{_PROGRAM.install} && nuclei -update-templates"),),
     schema={
         "headers": HEADERS,
-        "tags": word_list(),
-        "exclude_tags": word_list(),
-        "severity": word_list(*SEVERITIES),
-        **dict.fromkeys(_OPT_IN_TAGS, FLAG),
+        "start_urls": START_URLS,
+        **SELECTION_OPTIONS,
         "rate": integer(1, 1_000),
         "concurrency": integer(1, 100),
         "request_s": integer(1, 60),
     },
-    execution=PerJob((scan,)),
+    execution=PerBatch(
+        build_command,
+        _job_key,
+        NucleiReader,
+        group_key=lambda job: job.url is None,
+        setup_errors={"no templates provided": _NO_TEMPLATES},
+    ),
+    skip_reason=_skip_reason,
     silence_s=180,
     needs_proxy=True,
     needs_home=True,

@@ -18,8 +18,9 @@ from runlane.core.validation import field_errors
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.exclusions import parse_denied, read_denied
 from runlane.tools.headers import read_headers, validate_headers
-from runlane.tools.paths import read_excluded_paths
+from runlane.tools.paths import MAX_START_URLS, read_excluded_paths
 from runlane.tools.portlists import parse_ports
+from runlane.tools.urls import parse_url
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10
@@ -128,6 +129,9 @@ def _resolver_address(text: str) -> str:
 FLAG: Final = strict(bool)
 PORTS: Final = strict(Annotated[object, AfterValidator(parse_ports)])
 EXCLUDE_PATHS: Final = strict(Annotated[object, AfterValidator(read_excluded_paths)])
+START_URLS: Final = strict(
+    Annotated[list[Annotated[str, AfterValidator(parse_url)]], Field(max_length=MAX_START_URLS)]
+)
 HEADERS: Final = strict(Annotated[object, AfterValidator(validate_headers)])
 PROVIDER_KEYS: Final = strict(Annotated[object, AfterValidator(validate_provider_keys)])
 

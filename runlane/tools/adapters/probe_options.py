@@ -5,10 +5,17 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field
 
-from runlane.tools.adapters.options import EXCLUDE_PATHS, FLAG, HEADERS, PORTS, Schema, integer, strict
+from runlane.tools.adapters.options import (
+    EXCLUDE_PATHS,
+    FLAG,
+    HEADERS,
+    PORTS,
+    START_URLS,
+    Schema,
+    integer,
+    strict,
+)
 from runlane.tools.hosts import MalformedHost, normalize_name
-from runlane.tools.paths import MAX_START_URLS
-from runlane.tools.urls import parse_url
 
 
 def _check_word(word: str) -> str:
@@ -19,12 +26,9 @@ def _check_word(word: str) -> str:
 
 
 _PATH_OPTIONS: Final = {"exclude_paths": EXCLUDE_PATHS, "unsafe_links": FLAG}
-_START_URLS: Final = strict(
-    Annotated[list[Annotated[str, AfterValidator(parse_url)]], Field(max_length=MAX_START_URLS)]
-)
 _CRAWL_OPTIONS: Final = {
     **_PATH_OPTIONS,
-    "start_urls": _START_URLS,
+    "start_urls": START_URLS,
     "headers": HEADERS,
     "max_pages": integer(1, 5_000),
 }

@@ -5,6 +5,7 @@ from typing import Final
 
 from runlane.tools.adapters.adapter import GIB, Program, ToolContext, ToolJob, require_url
 from runlane.tools.adapters.options import ToolOptions
+from runlane.tools.paths import PathExclusions, select_start_urls
 from runlane.tools.records import Fields, MalformedRecord
 from runlane.tools.urls import parse_url
 
@@ -14,13 +15,19 @@ GO_ADDRESS_SPACE: Final = 16 * GIB
 _CONFIG: Final = "config.yaml"
 
 
-def program(name: str) -> Program:
+def program(name: str, version: str) -> Program:
     """Return the `Program` definition for a ProjectDiscovery executable, such as httpx.
 
     The definition's version check rejects unrelated programs with the same name, such as Python's httpx.
+    `version` is the release that the adapter was written for.
     """
+    major = version.partition(".")[0]
+    module = name if major == "1" else f"{name}/v{major}"
     return Program(
-        name, (name, "-version", "-disable-update-check"), r"(?:Current|Nuclei Engine) [Vv]ersion: v?(\S+)"
+        name,
+        (name, "-version", "-disable-update-check"),
+        r"(?:Current|Nuclei Engine) [Vv]ersion: v?(\S+)",
+        install=f"go install github.com/projectdiscovery/{module}/cmd/{name}@v{version}",
     )
 
 
@@ -87,3 +94,10 @@ def integer_or_none(fields: Fields, name: str) -> int | None:
 
 def job_origin(job: ToolJob) -> str:
     return parse_url(require_url(job)).origin
+
+
+def start_urls(job: ToolJob, options: ToolOptions) -> list[str]:
+    """Return a web service's root and its entries of the option `start_urls` that are not excluded."""
+    root, excluded = parse_url(job_origin(job)), PathExclusions(options.words("exclude_paths"))
+    urls = (url for url in select_start_urls(options.words("start_urls"), root) if not excluded.covers(url))
+    return list(dict.fromkeys(map(str, (root, *urls))))

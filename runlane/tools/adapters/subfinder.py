@@ -222,7 +222,7 @@ def _read_records(fields: Fields, name: str) -> _Records:
 
 
 ADAPTER: Final = Adapter(
-    programs=(program("subfinder"), program("dnsx")),
+    programs=(program("subfinder", "2.11.0"), program("dnsx", "1.2.2")),
     schema={
         "sources": word_list(),
         "providers": PROVIDER_KEYS,

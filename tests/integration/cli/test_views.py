@@ -49,13 +49,3 @@ async def test_operator_watches_a_run_from_plan_to_raw_result(
     assert "Time remaining: unknown: only: no live worker for the toolset probe" in progress.out
     assert tail.out.splitlines()[-1] == '{"event":"end","status":"cancelled"}'
     assert listed.out.count('"id":') == 1
-
-
-async def test_external_tools_run_names_the_missing_programs(api: ApiHarness, tmp_path: Path) -> None:
-    async with api.caller("ours") as caller, served(api.app) as url:
-        await api.add_target(caller)
-        terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        started = await terminal.run("run", "start", "--target", "lab.test", "--definition", "external_tools")
-
-    for programs in ("subfinder and dnsx", "nmap", "httpx", "katana", "nuclei"):
-        assert f"install {programs} on a scan worker's host" in started.err

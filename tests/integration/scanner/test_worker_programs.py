@@ -93,7 +93,7 @@ async def test_external_program_results_reach_inventory(
 
 
 @pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
-async def test_external_tools_definition_finds_and_resolves_findings(
+async def test_definition_with_all_programs_finds_and_resolves_findings(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
     pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
@@ -120,13 +120,13 @@ async def test_external_tools_definition_finds_and_resolves_findings(
         templates = [{"id": name, "type": "http", "path": f"/{name}"} for name in ("fixed", "kept", "flaky")]
         tls = {"id": "tls", "type": "ssl", "port": web.port}
         install(programs, labels=["obscure"], templates=[*templates, tls])
-        options = {"resolver": dns.address, "wordlist": ["www"], "ports": [web.port], "banners": False}
-        definition = BUILTIN["external_tools"].with_config({"*": options})
+        options = {"resolver": dns.address, "wordlist": ["www"], "ports": [web.port]}
+        definition = BUILTIN["third_party_discovery"].with_config({"*": options})
         before = await scan(definition)
 
         replies |= {"/fixed": Reply(status=404), "/flaky": b""}
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
-        after = [await scan(definition.with_steps({"findings"})) for _ in range(2)]
+        after = [await scan(definition.with_steps({"nuclei"})) for _ in range(2)]
 
     assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
     assert after == [before, before | {"fixed": "resolved"}]

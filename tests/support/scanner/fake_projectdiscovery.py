@@ -10,6 +10,7 @@ import socket
 import sys
 from collections import Counter
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit
@@ -66,32 +67,52 @@ def get(url: str) -> tuple[int, str]:
         return int(status.split()[1]), response.read(int(headers["content-length"]))
 
 
-def nuclei(url: str) -> None:
-    """Exit with 0 after failed requests, which only appear in the error log."""
-    host, statuses, errors = str(urlsplit(url).hostname), Counter[int](), []
+def load_templates() -> list[dict[str, Any]]:
+    """Filter the installed templates. A template file stands for one that matches the start page."""
+    templates = list(load("templates"))
+    if paths := flag("-templates"):
+        templates = templates if "http/" in paths.split(",") else []
+        files = Path(paths.split(",")[0]).glob("*.yaml")
+        templates += [
+            {"id": file.stem, "type": "http", "path": "", "tags": [], "in": str(file.parent)}
+            for file in files
+        ]
     excluded = {*flag("-exclude-tags").split(","), *flag("-exclude-type").split(",")}
-    templates = [item for item in load("templates") if not excluded & {item["type"], *item.get("tags", ())}]
-    if not templates:
+
+    def is_selected(template: dict[str, Any]) -> bool:
+        tags = set(template.setdefault("tags", ["exposure"]))
+        is_wanted = not flag("-tags") or bool(tags & set(flag("-tags").split(",")))
+        return is_wanted and not excluded & {template["type"], *tags}
+
+    return [each for each in templates if is_selected(each) or each.get("in") == flag("-include-templates")]
+
+
+def nuclei(targets: list[str]) -> None:
+    """Exit with 0 after failed requests, which only appear in the error log."""
+    statuses, errors = Counter[int](), []
+    if not (templates := load_templates()):
         sys.exit("[FTL] Could not run nuclei: no templates provided for scan")
-    for template in templates:
+    for target, template in product(targets, templates):
+        parts = urlsplit(target if "://" in target else f"//{target}")
+        host = str(parts.hostname)
         kind, where, status = template["type"], host, 200
         try:
             if kind == "http":
-                status, _ = get(where := urljoin(url, template["path"]))
+                status, _ = get(where := urljoin(target, template["path"]))
                 statuses[status] += 1
             elif kind == "dns":
                 address, _, port = Path(flag("-resolvers")).read_text().rpartition(":")
                 connect(address, int(port)).close()
             else:
-                where = f"{host}:{template['port']}"
-                connect(host, template["port"]).close()
+                where = f"{host}:{template.get('port', parts.port)}"
+                connect(host, template.get("port", parts.port)).close()
         except OSError as error:
             errors.append(
                 {"template": f"/t/{template['id']}.yaml", "type": kind, "input": where, "error": str(error)}
             )
             continue
         if status == 200:
-            info = {"name": template["id"], "severity": "high"}
+            info = {"name": template["id"], "severity": "high", "tags": template["tags"]}
             emit(
                 {"template-id": template["id"], "info": info, "type": kind, "host": host, "matched-at": where}
             )
@@ -104,7 +125,9 @@ def nuclei(url: str) -> None:
 def httpx(target: str) -> None:
     url = target if "://" in target else f"http://{target}"
     with suppress(OSError):
-        emit({"url": url, "input": target, "status_code": get(url)[0], "failed": False})
+        status, body = get(url)
+        title = "".join(re.findall("<title>(.*?)<", body))
+        emit({"url": url, "input": target, "status_code": status, "title": title, "failed": False})
 
 
 def katana(start: str) -> None:
@@ -156,6 +179,8 @@ if __name__ == "__main__":
     program = Path(sys.argv[0]).name
     if "-version" in sys.argv:
         sys.stderr.write(f"[\x1b[34mINF\x1b[0m] {VERSION_LINES[program]}\n")
+    elif program == "nuclei":
+        nuclei(sys.stdin.read().split())
     else:
         for line in sys.stdin:
             globals()[program](line.strip())

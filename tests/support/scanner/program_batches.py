@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from uuid import uuid4
 
 import orjson
@@ -13,12 +14,14 @@ from runlane.scanner.batch import BatchSpec, ToolBatch
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
 from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
-from runlane.scanner.programs import ProgramHost, ProgramRunner
+from runlane.scanner.programs import ProgramHost
+from runlane.scanner.tool_runners import create_program_batch
 from runlane.tools import TOOLS
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
     KeyedRecord,
+    LineReader,
     OutputReader,
     PerBatch,
     PerJob,
@@ -72,7 +75,7 @@ def shared_adapter(script: str, *, silence_s: float = 60) -> Adapter:
     def conclude(_job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
         return ToolOutcome(complete=True, reachable=bool(records), coverage={"all": True})
 
-    mode = PerBatch(command, lambda job: job.host, read, conclude)
+    mode = PerBatch(command, lambda job: job.host, partial(LineReader, read, conclude))
     return Adapter((), {"level": integer(1, 5)}, mode, silence_s=silence_s, needs_address=False)
 
 
@@ -88,18 +91,7 @@ def make_batch(
     jobs = tuple(ClaimedJob(name, 1, {"host": f"{name}.test", "kind": "host"}) for name in names)
     tool = replace(TOOLS["nmap"], parallelism=parallelism)
     spec = BatchSpec(tool, jobs, options or {}, f"test/{uuid4()}", ScanLimits(**limits))
-    return create_batch(host, adapter, spec, on_finished)
-
-
-def create_batch(
-    host: ProgramHost, adapter: Adapter, spec: BatchSpec, on_finished: Callable[[], None] = lambda: None
-) -> PerJobBatch | SharedProcessBatch:
-    match adapter.execution:
-        case PerJob() as mode:
-            runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
-            return PerJobBatch(runner, spec, adapter, mode, on_finished)
-        case PerBatch() as mode:
-            return SharedProcessBatch(host, spec, adapter, mode, on_finished)
+    return create_program_batch(host, adapter, spec, on_finished)
 
 
 async def run(batch: ToolBatch) -> dict[str, AttemptResult]:

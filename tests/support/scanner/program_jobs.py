@@ -7,8 +7,18 @@ from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import Command, PerBatch, PerJob, RawRecord, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
 
-APP_JOB = ToolJob("j1", "app.lab.test", "127.7.0.11", 18080, "http://app.lab.test:18080/", False)
-IPV6_JOB = ToolJob("j2", "::1", "::1", 8443, "https://[::1]:8443/", True)
+APP_JOB = ToolJob(
+    "j1",
+    "app.lab.test",
+    "127.7.0.11",
+    18080,
+    "http://app.lab.test:18080/",
+    False,
+    service="http",
+    open_ports=(18080,),
+)
+IPV6_JOB = ToolJob("j2", "::1", "::1", 8443, "https://[::1]:8443/", True, open_ports=(8443,))
+OWN_TEMPLATE = "id: own\ninfo: {name: Own, author: us, severity: low}\nhttp: [{path: ['{{BaseURL}}']}]"
 TOOL_CONTEXT = ToolContext("/private")
 
 

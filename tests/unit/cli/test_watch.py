@@ -87,7 +87,9 @@ def test_exit_code_reflects_the_run_status(
 def test_completed_run_reports_unscanned_jobs(capsys: pytest.CaptureFixture[str], status: str) -> None:
     subjects = [{"subject": "a.test", "detail": "No\x1b[2J"}]
     gap = {"step_id": "ports", "status": status, "description": "Reason", "jobs": 3, "subjects": subjects}
-    state = _state("completed") | {"summary": {"warning": "Nothing.", "gaps": [gap], "rejected_records": 0}}
+    state = _state("completed") | {
+        "summary": {"warning": "Nothing.", "gaps": [gap], "rejected_records": 0, "programs": []}
+    }
 
     with ScriptedApi(state) as client:
         watch_run(client, "x", timeout_s=30, is_json=False)
@@ -107,7 +109,9 @@ def test_steps_with_the_same_unscanned_hosts_are_listed_once() -> None:
         for step, host in (("http", "a.test"), ("urls", "b.test"), ("findings", "a.test"))
     ]
 
-    lines = describe_summary({"id": "x", "summary": {"warning": None, "gaps": gaps, "rejected_records": 0}})
+    lines = describe_summary(
+        {"id": "x", "summary": {"warning": None, "gaps": gaps, "rejected_records": 0, "programs": []}}
+    )
 
     assert list(lines)[1:] == [
         "  Reason (steps http, findings; each 1 job)",

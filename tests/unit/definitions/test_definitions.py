@@ -79,7 +79,7 @@ def test_hostile_sources_are_refused(source: bytes | str) -> None:
 
 
 def test_subgraph_keeps_only_its_internal_dependencies() -> None:
-    definition = BUILTIN["domain_discovery"]
+    definition = BUILTIN["builtin_only"]
 
     dependents = definition.dependents("ports")
     part = definition.with_steps({"ports", *dependents})
@@ -258,3 +258,18 @@ def test_errors_do_not_repeat_oversized_names() -> None:
     assert list(profile.value.fields) == ["jobs.a.config_profile"]
     assert len(str(profile.value.fields)) < 300
     assert len(str(step.value.fields)) < 300
+
+
+def test_only_the_third_party_definition_contacts_third_parties() -> None:
+    names = [
+        name for name, each in BUILTIN.items() if any(step.tool_id == "subfinder" for step in each.steps)
+    ]
+
+    assert names == ["third_party_discovery"]
+
+
+@pytest.mark.parametrize("name", BUILTIN)
+def test_builtin_definitions_depend_on_no_external_program(name: str) -> None:
+    assert tuple(step.tool_id for step in BUILTIN[name].steps if not step.is_optional) == tuple(
+        step.tool_id for step in BUILTIN["builtin_only"].steps
+    )

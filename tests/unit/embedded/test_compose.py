@@ -15,6 +15,7 @@ from runlane.cli import app
 from runlane.doctor.host import PACKAGES
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 from runlane.settings import Settings
+from runlane.tools.adapters import PROGRAMS
 from tests.support.paths import ROOT
 
 OUR_IMAGE = ("runlane:", "runlane-scanner:")
@@ -290,3 +291,12 @@ def _subcommands(command: object) -> Mapping[str, object]:
 
 def _pins(lock: Path) -> dict[str, str]:
     return dict(re.findall(r"^([\w.-]+(?:\[[\w,]+\])?)==(\S+)", lock.read_text(), flags=re.MULTILINE))
+
+
+def test_scanner_image_and_ci_pin_the_versions_that_the_adapters_are_written_for() -> None:
+    programs = {program.name: program for each in PROGRAMS.values() for program in each}
+    pinned = dict(re.findall(r"--from=projectdiscovery/(\w+):(v[\d.]+) ", (ROOT / "Dockerfile").read_text()))
+
+    assert pinned.keys() == {"dnsx", "httpx", "katana", "nuclei", "subfinder"}
+    assert all(f"{name}@{version}" in programs[name].install for name, version in pinned.items())
+    assert f"httpx_version={pinned['httpx']}\n" in (ROOT / ".ci/run").read_text()

@@ -66,5 +66,5 @@ def test_external_programs_receive_the_rate_limit() -> None:
     assert "-verify" not in naabu_argv
     assert "-verify" in naabu.build_command([JOB], unlimited, CONTEXT).argv
     for options, rate in ((unlimited, "40"), (limited, "7")):
-        argv = nuclei.scan(JOB, options, CONTEXT)[0].argv
+        argv = nuclei.build_command([JOB], options, CONTEXT).argv
         assert argv[argv.index("-rate-limit") + 1] == rate

@@ -1,6 +1,7 @@
 """The command lines that adapters build, and their validation of targets and options."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from runlane.tools import TOOLS, ProcessMode, RateControl
 from runlane.tools.adapters import ADAPTERS, config_errors, naabu
 from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
-from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, TOOL_CONTEXT, first_command
+from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, OWN_TEMPLATE, TOOL_CONTEXT, first_command
 
 
 def test_every_external_tool_has_an_adapter_for_its_process_mode() -> None:
@@ -111,6 +112,14 @@ def test_options_are_an_allow_list(name: str) -> None:
         ("nuclei", {"tags": ["-t"]}),
         ("nuclei", {"tags": "cve"}),
         ("nuclei", {"severity": ["terrible"]}),
+        ("nuclei", {"templates": ["/etc/passwd"]}),
+        ("nuclei", {"templates": [OWN_TEMPLATE.replace("id: own", "id: ../own")]}),
+        ("nuclei", {"templates": [OWN_TEMPLATE.replace("author: us, ", "")]}),
+        ("nuclei", {"templates": [OWN_TEMPLATE, OWN_TEMPLATE]}),
+        *(
+            ("nuclei", {"templates": [f"{OWN_TEMPLATE}\n{key}: []"]})
+            for key in ("code", "file", "javascript", "flow")
+        ),
         ("katana", {"depth": True}),
         ("httpx", {"resolver": "dns.example.com"}),
         ("httpx", {"resolver": "127.0.0.1:99999"}),
@@ -215,3 +224,33 @@ def test_workers_offer_every_tool_with_its_slots_by_default() -> None:
     slots = Settings.model_construct().worker_slots
 
     assert [name for name, tool in TOOLS.items() if slots.get(tool.toolset) != tool.slots] == []
+
+
+@pytest.mark.parametrize("name", ["katana", "nuclei"])
+def test_start_urls_of_the_service_are_passed_on(name: str) -> None:
+    options = ToolOptions(values={"start_urls": [f"{APP_JOB.url}app/", "http://other.test/x/"]})
+
+    assert first_command(name, options=options).stdin.decode().split() == [APP_JOB.url, f"{APP_JOB.url}app/"]
+
+
+def test_product_name_cannot_inject_a_nuclei_argument_or_file() -> None:
+    argv = first_command("nuclei", replace(APP_JOB, products=("-code /etc/passwd", "Spring Boot"))).argv
+
+    tags = argv[argv.index("-tags") + 1].split(",")
+    assert "springboot" in tags
+    assert all(tag[0].isalnum() and tag.replace("-", "").isalnum() for tag in tags)
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_nmap_tries_default_logins_only_when_asked(is_asked: bool) -> None:
+    command = first_command(
+        "nmapcheck", replace(APP_JOB, service="http"), ToolOptions(values={"default_logins": is_asked})
+    )
+
+    assert ("http-default-accounts" in " ".join(command.argv)) is is_asked
+
+
+def test_nmap_detects_no_version_on_an_excluded_port() -> None:
+    argv = first_command("nmapprobe", replace(APP_JOB, open_ports=(22, 80)), ToolOptions(deny=(":22",))).argv
+
+    assert argv[argv.index("-p") + 1] == "80"

@@ -128,21 +128,21 @@ def test_nuclei_line_is_parsed() -> None:
 
 
 def test_nuclei_match_without_a_location_belongs_to_the_scanned_host() -> None:
-    _, reader = nuclei.scan(APP_JOB, ToolOptions(), TOOL_CONTEXT)
+    reader = nuclei.NucleiReader([APP_JOB], ToolOptions())
 
-    (record,) = reader.feed(b'{"template-id":"caa","type":"dns","info":{"name":"n"}}')
+    record = require(reader.read(b'{"template-id":"caa","type":"dns","info":{"name":"n"}}')).record
 
     assert (record["host"], record["port"]) == ("app.lab.test", None)
 
 
 @pytest.mark.parametrize(("errors", "is_complete"), [(1, True), (30, False)])
 def test_nuclei_errors_narrow_the_coverage_until_it_gives_up(errors: int, is_complete: bool) -> None:
-    _, reader = nuclei.scan(APP_JOB, ToolOptions(), TOOL_CONTEXT)
+    reader = nuclei.NucleiReader([APP_JOB], ToolOptions())
     error = {"template": "/t/CVE-2099-1.yaml", "type": "http", "input": f"{APP_JOB.url}x", "error": "EOF"}
-    reader.feed(b"Top Status Codes:")
-    reader.feed(b"  404: 900")
+    reader.read(b"Top Status Codes:")
+    reader.read(b"  404: 900")
 
-    outcome = reader.conclude(ProcessResult(0, "", f"{json.dumps(error)}\n".encode() * errors))
+    outcome = reader.conclude(APP_JOB, [], ProcessResult(0, "", f"{json.dumps(error)}\n".encode() * errors))
 
     assert outcome.complete is is_complete
     if is_complete:

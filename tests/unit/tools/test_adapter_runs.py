@@ -19,13 +19,15 @@ from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.programs import ProgramHost
+from runlane.scanner.tool_runners import create_program_batch
 from runlane.tools import TOOLS
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.outcomes import JobReason
 from tests.support.ports import free_port
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http
-from tests.support.scanner.program_batches import create_batch, run
+from tests.support.scanner.program_batches import run
+from tests.support.scanner.program_jobs import OWN_TEMPLATE
 from tests.support.servers.daemons import require_program, run_nsd
 
 pytestmark = pytest.mark.slow
@@ -48,7 +50,7 @@ class Scanner:
         jobs = tuple(ClaimedJob(str(number), 1, target) for number, target in enumerate(targets))
         options |= {"allow": LOOPBACK, "resolver": self.resolver}
         spec = BatchSpec(TOOLS[tool], jobs, options, f"test/{uuid4()}", ScanLimits())
-        results = await run(create_batch(self.host, ADAPTERS[tool], spec))
+        results = await run(create_program_batch(self.host, ADAPTERS[tool], spec))
         return [results[job.job_id] for job in jobs]
 
 
@@ -82,8 +84,8 @@ async def test_nuclei_respects_exclusions_scope_and_opt_ins(scanner: Scanner) ->
         templates = [
             ENV_FILE,
             {"id": "caa", "type": "dns"},
-            {"id": "login", "type": "http", "path": "/login", "tags": ["default-login"]},
-            {"id": "upload", "type": "http", "path": "/upload", "tags": ["intrusive"]},
+            {"id": "login", "type": "http", "path": "/login", "tags": ["default-login", "generic"]},
+            {"id": "upload", "type": "http", "path": "/upload", "tags": ["intrusive", "generic"]},
             {"id": "other-tcp", "type": "tcp", "port": other.port},
             {"id": "other-tls", "type": "ssl", "port": other.port},
             {"id": "printer", "type": "ssl", "port": 9100},
@@ -122,6 +124,47 @@ async def test_nuclei_is_conclusive_only_if_the_service_answers_normally(scanner
         (False, JobReason.SERVER_ERROR),
         (False, JobReason.UNREACHABLE),
     ]
+
+
+async def test_nuclei_scans_every_port_in_batches_with_the_templates_of_its_products(
+    scanner: Scanner,
+) -> None:
+    templates = [
+        {"id": "for-tomcat", "type": "http", "path": "/manager", "tags": ["cve", "tomcat"]},
+        {"id": "for-wordpress", "type": "http", "path": "/wp-admin", "tags": ["cve", "wordpress"]},
+        {"id": "for-smb", "type": "javascript", "tags": ["smb"]},
+    ]
+    install(scanner.folder, templates=templates)
+    async with (
+        serve_http(lambda _: Reply()) as tomcat,
+        serve_http(lambda _: Reply(status=404)) as plain,
+        serve_http(lambda _: Reply()) as smb,
+    ):
+        results = await scanner.run(
+            "nuclei",
+            service(tomcat.port) | {"products": ["Apache Tomcat"]},
+            service(plain.port),
+            service(1),
+            service(smb.port) | {"url": None, "service": "microsoft-ds"},
+            templates=[OWN_TEMPLATE],
+        )
+
+    assert [values(each, "check") for each in results] == [["for-tomcat", "own"], [], [], ["for-smb"]]
+    assert [each.reason for each in results] == [None, None, JobReason.UNREACHABLE, None]
+    assert len({each.argv for each in results}) == 2  # Each process has a folder of its own.
+    assert smb.targets == []
+
+
+@pytest.mark.parametrize("tool", ["nuclei", "nmapcheck"])
+async def test_program_that_cannot_exclude_paths_sends_no_request_and_says_so(
+    scanner: Scanner, tool: str
+) -> None:
+    install(scanner.folder, templates=[ENV_FILE, {"id": "caa", "type": "dns"}])
+    async with serve_http(lambda _: Reply()) as web:
+        (result,) = await scanner.run(tool, service(web.port) | {"service": "http"}, exclude_paths=["/."])
+
+    assert web.connections == 0
+    assert "ignore 'exclude_paths'" in str(result.error)
 
 
 async def test_katana_skips_logout_links_excluded_paths_and_other_ports(scanner: Scanner) -> None:

@@ -1,0 +1,109 @@
+"""Optional steps, whose missing or failing tools never block a run."""
+
+from uuid import UUID
+
+import pytest
+
+from runlane.db.connection import Pool
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.lifecycle.states import Outcome
+from runlane.registry.runs.service import RunState, adopt_run, close_step
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.reports.model import Report, build_report
+from runlane.settings import Settings
+from runlane.storage import Storage
+from tests.support.factories import insert_target
+from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.run_driver import RunDriver
+from tests.support.scanner.scan_host import FakeResult, enroll
+
+pytestmark = pytest.mark.integration
+
+NMAP = {"run": "nmap", "optional": True}
+CHAIN = {
+    "names": {"run": "dnsprobe"},
+    "nmap": {**NMAP, "needs": ["names"]},
+    "httpx": {"run": "httpx", "optional": True, "needs": ["nmap"]},
+    "urls": {"run": "webcrawl", "needs": ["httpx"]},
+}
+
+
+async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
+    definition = parse_definition({"name": "test", "jobs": steps})
+    async with pool.acquire() as conn, conn.transaction():
+        target_id = await insert_target(conn, workspace_id, "domain", "a.test")
+        started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
+        return await adopt_run(conn, started.run_id, OWNER)
+
+
+async def read_report(pool: Pool, run: RunState) -> Report:
+    async with pool.acquire() as conn:
+        return await build_report(conn, run.workspace_id, run.run_id)
+
+
+async def close(pool: Pool, run: RunState) -> str:
+    async with pool.acquire() as conn, conn.transaction():
+        return await close_step(conn, run.run_id, "only")
+
+
+@pytest.mark.parametrize(
+    ("toolsets", "needs", "missing"),
+    [
+        (["probe"], {"urls": "names"}, ["httpx", "nmap"]),
+        (["probe", "httpx"], {"httpx": "names", "urls": "httpx"}, ["nmap"]),
+        ([], {"nmap": "names", "httpx": "nmap", "urls": "httpx"}, []),
+    ],
+)
+async def test_steps_without_a_worker_are_left_out_and_reported(
+    pool: Pool, workspace_id: UUID, toolsets: list[str], needs: dict[str, str], missing: list[str]
+) -> None:
+    for toolset in toolsets:
+        await enroll(pool, workspace_id, toolset=toolset)
+
+    run = await start(pool, workspace_id, CHAIN)
+
+    summary = (await read_report(pool, run)).summary
+    assert {step.step_id: " ".join(step.needs) for step in run.steps} == {"names": "", **needs}
+    assert summary is not None
+    assert [each.name for each in summary.programs if each.status == "missing" and each.remedy] == missing
+
+
+async def test_jobs_wait_for_a_restart_and_are_skipped_if_the_tool_is_gone_after_it(
+    pool: Pool, workspace_id: UUID, settings: Settings
+) -> None:
+    await enroll(pool, workspace_id, toolset="nmap")
+    run = await start(pool, workspace_id, {"only": NMAP})
+    driver = RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
+    assert await driver.dispatch_due()
+
+    await pool.execute("UPDATE workers SET status = 'offline'")
+    await driver.dispatch_due()
+    assert await close(pool, run) == "running"
+    await pool.execute("UPDATE workers SET status = 'online', toolsets = '{probe}'")
+    await driver.dispatch_due()
+
+    summary = (await read_report(pool, run)).summary
+    assert await close(pool, run) == "completed"
+    assert summary is not None
+    assert ([gap.reason for gap in summary.gaps], summary.programs[0].status) == (["no_worker"], "missing")
+
+
+@pytest.mark.parametrize("outcome", [Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.REJECTED])
+async def test_failing_tool_is_tried_twice_and_only_warned_about(
+    pool: Pool, workspace_id: UUID, settings: Settings, outcome: Outcome
+) -> None:
+    worker = await enroll(pool, workspace_id, toolset="nmap")
+    run = await start(pool, workspace_id, {"only": NMAP})
+    driver = RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
+
+    for _ in range(2):
+        (batch,) = await driver.dispatch_due()
+        (job,) = await driver.claim(worker, batch.dispatch_id)
+        await worker.stage(
+            await worker.delivery(batch.dispatch_id, [(job, FakeResult(outcome=outcome, error="Broken"))])
+        )
+        await driver.finalize([batch.dispatch_id], BatchEnding.ENDED)
+
+    assert await close(pool, run) == "completed"
+    assert any(text.startswith("nmap failed") for text in (await read_report(pool, run)).warnings)
