@@ -15,6 +15,7 @@ import typer
 
 from runlane.cli.commands import (
     blackouts,
+    checks,
     config_profiles,
     connectors,
     dead_letters,
@@ -73,6 +74,7 @@ scan.register(app)
 processes.register(app)
 app.add_typer(runs.app, name="run")
 app.add_typer(definitions.app, name="definition")
+app.add_typer(checks.app, name="check")
 app.add_typer(config_profiles.app, name="config-profile")
 app.add_typer(secrets.app, name="secret")
 app.add_typer(integrations.app, name="integration")

@@ -9,6 +9,7 @@ from runlane.cli.state_docs import render_states
 from runlane.events.docs import render_events
 from runlane.events.schemas import asyncapi_document, event_schemas
 from runlane.settings import Settings, example_environment
+from runlane.tools.checks.docs import render_checks
 from runlane.tools.connectors.manifest import manifest_schema
 from runlane.work.docs import render_kinds
 
@@ -18,6 +19,7 @@ def generated_documents() -> Mapping[Path, str]:
     return {
         Path("docs/generated/openapi.json"): openapi_document(),
         Path("docs/generated/connector.schema.json"): manifest_schema(),
+        Path("docs/generated/checks.md"): render_checks(),
         Path("docs/generated/events.md"): render_events(),
         Path("docs/generated/events.schema.json"): event_schemas(),
         Path("docs/generated/asyncapi.json"): asyncapi_document(),

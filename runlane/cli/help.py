@@ -12,7 +12,7 @@ SECTIONS: Final = {
     "Targets": ("target", "group", "network", "project"),
     "Scans": ("run", "import", "step", "job", "operation", "schedule"),
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
-    "Scan configuration": ("definition", "config-profile", "connector", "secret", "tool"),
+    "Scan configuration": ("definition", "check", "config-profile", "connector", "secret", "tool"),
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
     "Known vulnerabilities": ("knowledge", "exposure"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
@@ -31,6 +31,8 @@ api
 asset list --target lab.test
 blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
 blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
+check list
+check try redis-no-auth 127.0.0.1:6379
 config-profile save dnsprobe slow --set timeout_s=10
 connector validate manifest.yaml
 connector create manifest.yaml

@@ -158,6 +158,7 @@ def print_report(report: Json) -> None:
         counts = ", ".join(f"{count} {name}" for name, count in severities.items() if count)
         totals = f"{_count(len(services), 'service')}, {_count(len(findings), 'finding')}"
         print(f"{totals} ({counts})." if counts else f"{totals}.")
+        print(*_describe_checks(get_field(report, "checks", Json)), sep="\n")
         if exposures:
             print(
                 f"{_count(len(exposures), 'exposure')} to known vulnerabilities. Services were matched with "
@@ -185,6 +186,15 @@ def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str)
             first = ", ".join(str(each[location]) for each in groups[key][:MAX_EQUAL_ROWS])
             shown.append(row | {location: f"{first} and {others} more"})
     return shown
+
+
+def _describe_checks(checks: Json) -> Iterator[str]:
+    distinct, total = (get_field(checks, name, int) for name in ("distinct", "total"))
+    yield f"{_count(distinct, 'check')} ran, {_count(total, 'time')} in all."
+    if unchecked := get_field(checks, "unchecked", list[str]):
+        more = ", and others that --report FILE.html lists" if len(unchecked) > MAX_SUBJECTS else ""
+        names = ", ".join(unchecked[:MAX_SUBJECTS])
+        yield escape_controls(f"No check ran on {_count(len(unchecked), 'service')}: {names}{more}.")
 
 
 def _count(number: int, noun: str) -> str:

@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
+from runlane.cli.check_files import read_checks
 from runlane.cli.client import Json
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import DEFAULT_DEFINITION, parse_options, read_definition
 from runlane.cli.output import note
 from runlane.cli.reports import infer_format, require_writable
 from runlane.core.errors import Invalid
+from runlane.registry.definitions.model import BUILTIN
 from runlane.reports.formats import ReportFormat
 from runlane.tools.addresses import parse_address
 from runlane.tools.exclusions import infer_exclusion
@@ -76,6 +78,7 @@ def parse_request(  # One argument per option of the command.
     templates: Sequence[Path] = (),
     options: Sequence[str] = (),
     default_logins: bool = False,
+    checks: Sequence[Path] = (),
     reports: Sequence[Path] = (),
     fail_on: str | None = None,
 ) -> ScanRequest:
@@ -90,11 +93,17 @@ def parse_request(  # One argument per option of the command.
     config = parse_options(list(options))
     shared: dict[str, object] = {}
     extra_ports = {each.port for each in endpoints if each.port}
+    if documents := read_checks(checks):
+        shared["checks"] = documents
+        if not ports and not any("ports" in values for values in config.values()):
+            extra_ports.update(port for each in documents for port in each.get("ports", ()))
     if ports or extra_ports - set(DEFAULT_PORTS.values()):
         if any("ports" in values for values in config.values()):
             raise _usage("The ports from --set conflict with --ports or a target's port. Use only --ports.")
-        step = "ports" if definition == DEFAULT_DEFINITION else "*"
+        step = "ports" if definition in BUILTIN else "*"
         config.setdefault(step, {})["ports"] = format_ports(sorted(extra_ports.union(_parse_ports(ports))))
+        if ports and definition in BUILTIN:
+            config.setdefault("udp_checks", {})["ports"] = config[step]["ports"]
     if resolver is not None:
         shared["resolver"] = _parse_resolver(resolver)
     if start_urls := sorted({each.start_url for each in endpoints if each.start_url}):

@@ -175,6 +175,8 @@ def _findings(endpoint: _Endpoint) -> Iterator[ExpectedFinding]:
     if certificate in _BAD_CERTIFICATES:
         yield ExpectedFinding(_BAD_CERTIFICATES[certificate], f"{endpoint.host}:{endpoint.listener.port}")
     if not isinstance(web, WebConfig):
+        if web.finding is not None:
+            yield ExpectedFinding(web.finding, f"{endpoint.host}:{endpoint.listener.port}")
         return
     site = web.site_for(endpoint.host)
     if site.login is not None:

@@ -125,6 +125,8 @@ class Banner:
     """Sent on connect. None for a service that waits for the client."""
     reply: str | None
     """Sent after the client's first line, before the connection closes."""
+    finding: str | None = None
+    """The ID of the check that the service fails."""
 
 
 @dataclass(frozen=True, slots=True)

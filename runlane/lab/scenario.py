@@ -21,10 +21,20 @@ from runlane.lab.model import (
 )
 from runlane.lab.network import IPV6_HOST
 
-_SSH = Banner("SSH-2.0-OpenSSH_9.6", "Invalid SSH identification string.")
+_SSH_ALGORITHMS = (
+    "curve25519-sha256",
+    "ssh-ed25519",
+    *sorted(("aes128-ctr", "hmac-sha2-256", "none") * 2),
+    "",
+    "",
+)
+_KEXINIT = "\x14" + "\0" * 16 + "".join(f"\0\0\0{len(name):c}{name}" for name in _SSH_ALGORITHMS) + "\0" * 5
+_SSH = Banner(
+    "SSH-2.0-OpenSSH_9.6", f"\0\0\x01\x04{259 - len(_KEXINIT):c}{_KEXINIT:<257}"
+)  # padded to 260 bytes
 _FTP = Banner("220 files.lab.test FTP server ready", "530 Please log in first.")
 _SMTP = Banner("220 mail.lab.test ESMTP", "502 Command not implemented.")
-_IMAP = Banner("* OK mail.lab.test IMAP4rev1 ready", "* BAD not understood.")
+_IMAP = Banner("* OK mail.lab.test IMAP4rev1 ready", "a BAD not understood.", finding="imap-cleartext")
 _SILENT = Banner(None, None)
 
 # Exceeds 512 bytes, so the UDP response is truncated and clients must retry over TCP.

@@ -4,19 +4,31 @@ They detect a CNAME that points to a nonexistent name, and a DNS zone that anyon
 """
 
 import sys
+from functools import cache
 from typing import Final
+
+from publicsuffixlist import PublicSuffixList
 
 from runlane.probes.dnsprobe import request_transfers
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.job import Emit, ProbeJob, ProbeResult
-from runlane.probes.network_checks import DANGLING_CNAME, OPEN_ZONE_TRANSFER, CheckResults, emit_findings
+from runlane.probes.network_checks import CheckResults, emit_findings
 from runlane.probes.resolver import DnsLookupError, Resolver
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.addresses import parse_address
+from runlane.tools.checks import select_checks
+from runlane.tools.hosts import is_under
 from runlane.tools.outcomes import JobReason
 
 MAX_ALIASES: Final = 16
+
+_SELF_SERVICE_DOMAINS: Final = (
+    "azure-api.net", "azurecontainer.io", "azurecr.io", "azureedge.net", "azurehdinsight.net",
+    "azurewebsites.net", "cloudapp.azure.com", "cloudapp.net", "ddns.net", "duckdns.org", "dyndns.org",
+    "elasticbeanstalk.com", "trafficmanager.net", "trydiscourse.com", "windows.net",
+)  # fmt: skip
+"""Domains in which any customer of the provider can choose an unused name."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -30,18 +42,24 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         return ProbeResult()
     egress, resolver = Egress(job.options), Resolver(job.options.resolver)
     egress.check_exclusions(host)
+    checks = select_checks("dnscheck", job.options.values)
     results: CheckResults = {}
     reason = note = None
     try:
-        results[DANGLING_CNAME] = await _find_dangling_alias(resolver, host)
-        results[OPEN_ZONE_TRANSFER] = await _find_open_transfer(egress, resolver, host)
+        chain = await _find_dangling_alias(resolver, host)
+        evidence = f"{' -> '.join(chain)} (NXDOMAIN)" if chain else None
+        is_claimable = chain is not None and await _is_claimable(resolver, chain[-1])
+        results["dangling-cname"] = evidence if is_claimable else None
+        results["stale-cname"] = None if is_claimable else evidence
+        if any(check.id == "open-zone-transfer" for check in checks):
+            results["open-zone-transfer"] = await _find_open_transfer(egress, resolver, host)
     except DnsLookupError as error:
         reason, note = JobReason.INCOMPLETE, str(error)
-    coverage = await emit_findings(results, {"host": host}, emit)
+    coverage = await emit_findings(checks, results, {"host": host}, emit)
     return ProbeResult(reachable=bool(results), coverage=coverage, reason=reason, error=note)
 
 
-async def _find_dangling_alias(resolver: Resolver, host: str) -> str | None:
+async def _find_dangling_alias(resolver: Resolver, host: str) -> list[str] | None:
     chain = [host]
     while targets := await resolver.records(chain[-1], "CNAME"):
         if targets[0] == ".":
@@ -51,8 +69,21 @@ async def _find_dangling_alias(resolver: Resolver, host: str) -> str | None:
         chain.append(targets[0].removesuffix("."))
     # Some load balancers return NXDOMAIN for every type that they do not serve, so ask for an address too.
     if len(chain) > 1 and targets is None and await resolver.records(chain[-1], "A") is None:
-        return f"{' -> '.join(chain)} (NXDOMAIN)"
+        return chain
     return None
+
+
+async def _is_claimable(resolver: Resolver, name: str) -> bool:
+    """Return whether a stranger could create a missing name, at a provider or by registering its domain."""
+    if any(is_under(name, suffix) for suffix in _SELF_SERVICE_DOMAINS):
+        return True
+    domain = _public_suffixes().privatesuffix(name)
+    return domain is not None and await resolver.records(domain, "SOA") is None
+
+
+@cache
+def _public_suffixes() -> PublicSuffixList:
+    return PublicSuffixList(only_icann=True)
 
 
 async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> str | None:

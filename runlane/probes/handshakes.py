@@ -9,7 +9,7 @@ import secrets
 import socket
 import ssl
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
@@ -28,7 +28,7 @@ _MAX_BYTES: Final = 128 * 1024
 _ALERT_RECORD: Final = b"\x15\x03"
 _HANDSHAKE_RECORD: Final = b"\x16\x03"
 _SERVER_HELLO, _CERTIFICATE, _SERVER_HELLO_DONE = 2, 11, 14
-_LEGACY_SUITES: Final = (
+LEGACY_SUITES: Final = (
     *range(0xC001, 0xC01A),
     *range(0x2F, 0x3B),
     *range(0x41, 0x47),
@@ -89,8 +89,10 @@ class TlsClient:
                 self._incoming.write(data)
 
 
-async def offer_version(sock: socket.socket, host: str, version: int) -> TlsSession | None:
-    """Test whether a server accepts an obsolete TLS version, without completing the handshake.
+async def offer_version(
+    sock: socket.socket, host: str, version: int, suites: Sequence[int] = LEGACY_SUITES
+) -> TlsSession | None:
+    """Test whether a server accepts a TLS version or cipher suites, without completing the handshake.
 
     `version` is offered as the highest version that the client supports.
 
@@ -103,7 +105,7 @@ async def offer_version(sock: socket.socket, host: str, version: int) -> TlsSess
     received = b""
     with suppress(ConnectionError):  # Some servers decline by disconnecting.
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            await asyncio.get_running_loop().sock_sendall(sock, _build_hello(host, version))
+            await asyncio.get_running_loop().sock_sendall(sock, _build_hello(host, version, suites))
             has_ended = False
             while not has_ended:
                 received += await _receive(sock, len(received))
@@ -123,15 +125,17 @@ async def _receive(sock: socket.socket, received_bytes: int) -> bytes:
     return data
 
 
-def _build_hello(host: str, version: int) -> bytes:
+def _build_hello(host: str, version: int, suites: Sequence[int]) -> bytes:
     extensions = {10: _vector(struct.pack(">4H", 29, 23, 24, 25)), 11: b"\x01\x00"}  # curves, point formats
     if parse_address(host) is None:
         extensions[0] = _vector(b"\x00" + _vector(host.encode()))  # server name
+    if version not in OBSOLETE_VERSIONS:
+        extensions[13] = _vector(struct.pack(">5H", 0x804, 0x401, 0x403, 0x503, 0x201))  # signatures
     hello = (
         version.to_bytes(2)
         + secrets.token_bytes(32)
         + b"\x00"  # no session ID
-        + _vector(b"".join(suite.to_bytes(2) for suite in _LEGACY_SUITES))
+        + _vector(b"".join(suite.to_bytes(2) for suite in suites))
         + b"\x01\x00"  # no compression
         + _vector(b"".join(kind.to_bytes(2) + _vector(body) for kind, body in extensions.items()))
     )

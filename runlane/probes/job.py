@@ -89,8 +89,8 @@ class ProbeTarget:
     """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
     was_web: bool = False
     """Whether the service has answered HTTP before."""
-    known_urls: tuple[str, ...] = ()
-    """The locations of the service's unresolved `webcheck` findings, which are to be checked again."""
+    known_findings: tuple[str, ...] = ()
+    """The service's unresolved `webcheck` findings as `CHECK URL`, which are to be checked again."""
 
 
 @dataclass(slots=True)
@@ -212,7 +212,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         is_exact=raw.get("is_exact") is True,
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
         was_web=raw.get("was_web") is True,
-        known_urls=_expect_texts(raw.get("known_urls", []), "target.known_urls"),
+        known_findings=_expect_texts(raw.get("known_findings", []), "target.known_findings"),
     )
 
 

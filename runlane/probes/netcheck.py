@@ -1,38 +1,42 @@
-"""Read-only checks of one TCP service: its certificate, obsolete TLS versions and password-less Redis."""
+"""Read-only checks of one TCP service: its TLS configuration and the checks of its protocol."""
 
 import asyncio
 import re
 import socket
 import ssl
 import sys
-from collections.abc import Awaitable
+from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
+from runlane.probes import exchanges
 from runlane.probes.banners import decode_banner, identify, read_banner
 from runlane.probes.egress import Egress, target_host
-from runlane.probes.handshakes import OBSOLETE_VERSIONS, Handshake, TlsClient, offer_version
+from runlane.probes.exchanges import TcpService, run_exchanges
+from runlane.probes.handshakes import LEGACY_SUITES, OBSOLETE_VERSIONS, Handshake, TlsClient, offer_version
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.network_checks import (
-    REDIS_NO_AUTH,
-    TLS_CHECKS,
-    TLS_OBSOLETE_VERSION,
-    CheckResults,
-    check_certificate,
-    emit_findings,
-)
+from runlane.probes.network_checks import CheckResults, check_certificate, emit_findings
+from runlane.probes.protocol_detectors import DETECTORS
 from runlane.probes.stream import serve_stream
+from runlane.probes.tls import TlsSession
+from runlane.probes.web import TIME_BUDGET
 from runlane.tools import TOOLS
+from runlane.tools.checks import select_checks
+from runlane.tools.checks.model import Check, search
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS
 
-REPLY_TIMEOUT_S: Final = 4.0
-
-_PING: Final = b"PING\r\n"
+_MAX_CONNECTIONS: Final = 16
 _MAX_REPLY_BYTES: Final = 16_384
-_ANY_LINE: Final = re.compile(rb"\A.*\n")
+_WEAK_SUITES: Final = {
+    "tls-weak-cipher": (*range(0x01, 0x0A), 0x11, 0x12, 0x14, 0x15, 0x3B, 0xC006, 0xC007, 0xC010, 0xC011),
+    "tls-anonymous-cipher": (0x18, 0x1B, 0x34, 0x3A, 0x6C, 0x6D, 0xA6, 0xA7, *range(0xC015, 0xC01A)),
+    "tls-3des": (0x0A, 0x13, 0x16, 0xC008, 0xC012),
+}
+"""The cipher suites that each check offers. Source: IANA's TLS parameters."""
 _FINAL_LINE: Final = re.compile(rb"^(?:\d{3}[ \r]|\+OK|-ERR|\* (?:OK|BAD|BYE)|a ).*\n", re.MULTILINE)
-_TEMPORARY_ERROR: Final = re.compile(rb"4\d\d[ -]|\* BYE|-(?:ERR max|LOADING|BUSY|MASTERDOWN|MISCONF)")
+_TEMPORARY_ERROR: Final = re.compile(rb"4\d\d[ -]|\* BYE|-ERR max")
 _STARTTLS: Final = {
     "smtp": ((b"EHLO runlane.invalid\r\n", b"250"), (b"STARTTLS\r\n", b"220")),
     "ftp": ((b"AUTH TLS\r\n", b"234"),),
@@ -45,7 +49,8 @@ _STARTTLS: Final = {
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Run the security checks on one port of one host.
 
-    The result's `coverage` field lists the checks that reached a definite answer.
+    The result's `coverage` field lists the `checks` that reached a definite answer, and those that are
+    `ruled_out` because the service proved to speak another protocol.
     """
     host, port = target_host(job.target), job.target.port
     if port is None:
@@ -58,16 +63,19 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     address = await egress.resolve_target(job.target)
     if address is None:
         return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
-    checker = _ServiceChecker(egress, host, address, port)
+    checks = select_checks("netcheck", job.options.values)
+    checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
     try:
-        await checker.run(expects_tls=job.target.tls is True)
+        async with asyncio.timeout(job.options.timeout_s * TIME_BUDGET):
+            await checker.run()
     except ssl.SSLError:
         reason, note = JobReason.TLS_REJECTED, "The service ended the TLS handshake without a certificate."
     except OSError as error:
-        reason = JobReason.INCOMPLETE if checker.results else JobReason.UNREACHABLE
+        reason = JobReason.INCOMPLETE if checker.has_responded else JobReason.UNREACHABLE
         note = f"Not all checks of {host}:{port} could run: {str(error) or 'The connection timed out.'}"
-    coverage = await emit_findings(checker.results, {"host": host, "port": port}, emit)
+    coverage = await emit_findings(checks, checker.results, {"host": host, "port": port}, emit)
+    coverage["ruled_out"] = sorted(checker.ruled_out)
     return ProbeResult(
         reachable=reason is not JobReason.UNREACHABLE, coverage=coverage, reason=reason, error=note
     )
@@ -79,48 +87,122 @@ class _ServiceChecker:
     If a check raises `OSError`, the results of the earlier checks remain in `results`.
     """
 
-    def __init__(self, egress: Egress, host: str, address: str, port: int) -> None:
+    def __init__(
+        self, egress: Egress, job: ProbeJob, address: str, port: int, checks: Sequence[Check]
+    ) -> None:
         self.results: CheckResults = {}
+        self.ruled_out: set[str] = set()
+        self.has_responded = False
         self._egress = egress
-        self._host = host
+        self._job = job
+        self._host = target_host(job.target)
         self._endpoint = (address, port)
+        self._service = job.target.service
+        self._tls_checks = {check.id for check in checks if check.detector == "tls"}
+        self._checks = [check for check in checks if check.detector != "tls"]
         self._starttls: tuple[tuple[bytes, bytes], ...] = ()
 
-    async def run(self, *, expects_tls: bool) -> None:
-        with await self._egress.connect(*self._endpoint) as sock:
-            banner = None if expects_tls else await read_banner(sock)
-            if banner is None:
-                client = TlsClient(sock, self._host)
-                handshake = await client.handshake()
-                if handshake.is_established:
-                    await self._check_redis(client.request(_PING))
-                elif identify(late_banner := decode_banner(client.received)):
-                    banner = late_banner
-        if banner is not None:
-            await self._check_greeting_service(banner)
-        elif handshake.is_tls:
-            await self._check_tls(handshake)
-        elif expects_tls and not client.received:
-            raise ConnectionError("The service did not respond to the TLS handshake.")
-        else:
-            if client.received:
-                self.results |= dict.fromkeys(TLS_CHECKS)
-            with await self._egress.connect(*self._endpoint) as sock:
-                await self._check_redis(_request(sock, _PING, _ANY_LINE))
+    async def run(self) -> None:
+        banner, handshake = await self._greet()
+        try:
+            if not handshake.is_tls or handshake.is_established:
+                await self._check_protocol(banner, uses_tls=handshake.is_established)
+        except OSError:
+            await self._check_encryption(handshake)
+            raise
+        await self._check_encryption(handshake)
 
-    async def _check_greeting_service(self, banner: str) -> None:
-        _raise_if_temporary(banner.encode())
-        self.results[REDIS_NO_AUTH] = None  # Redis speaks first only to refuse a client.
-        self._starttls = _STARTTLS.get(str(identify(banner).get("service")), ())
-        handshake = None
-        if self._starttls:
+    async def _greet(self) -> tuple[str | None, Handshake]:
+        """Find out whether the service speaks first or uses TLS, unless the port scan already has."""
+        expects_tls = self._job.target.tls
+        # HTTPS servers answer plain HTTP too, which can mislead a port scan.
+        if expects_tls is False and self._service not in (None, "http"):
+            return None, Handshake(False, None)
+        with await self._egress.connect(*self._endpoint) as sock:
+            client, handshake = TlsClient(sock, self._host), Handshake(False, None)
+            banner = None if expects_tls or self._service == "http" else await read_banner(sock)
+            if banner is None:
+                handshake = await client.handshake()
+        if expects_tls and not client.received:
+            raise ConnectionError("The service did not respond to the TLS handshake.")
+        if client.received.startswith(b"HTTP/"):
+            self._service = self._service or "http"
+        elif not handshake.is_tls and identify(late_banner := decode_banner(client.received)):
+            banner = banner or late_banner
+        if banner is not None:
+            _raise_if_temporary(banner.encode())
+            self._service = self._service or str(identify(banner).get("service") or "") or None
+        self.has_responded = bool(banner or client.received)
+        return banner, handshake
+
+    async def _check_protocol(self, banner: str | None, *, uses_tls: bool) -> None:
+        """Run the checks of the service's protocol and port. An unknown service gets all that could apply."""
+        connections = asyncio.Semaphore(_MAX_CONNECTIONS)
+        # One run of a detector answers all of its checks.
+        checks = {(check.detector, check.detector or check.id): check for check in self._checks}.values()
+        errors: dict[Check, OSError] = {}
+
+        async def run(check: Check) -> None:
+            is_known = self._service in check.services
+            timeout_s = exchanges.SLOW_REPLY_TIMEOUT_S if is_known else exchanges.REPLY_TIMEOUT_S
+            service = TcpService(self._egress, self._host, *self._endpoint, uses_tls, timeout_s)
+            try:
+                async with connections:
+                    if check.detector is None:
+                        self.results[check.id] = await run_exchanges(service, check)
+                    else:
+                        self.results.update(await DETECTORS[check.detector](service))
+            except OSError as error:
+                errors[check] = error
+                self.has_responded |= isinstance(error, exchanges.UnexpectedReply)
+            else:
+                self.has_responded = True
+
+        # One at a time, because some servers allow a client only one connection.
+        for check in filter(self._is_likely, checks):
+            await run(check)
+        others = [check for check in checks if not self._is_likely(check)]
+        if self._service is None and not any(self.results.values()):
+            await asyncio.gather(*(run(check) for check in others if _could_apply(check, banner)))
+        if self._service is None:
+            # A disconnect is how some servers deny access, but from an unknown service it shows nothing.
+            for check in others:
+                if (
+                    check.tcp
+                    and search(check.tcp[0].denied, b"") is not None
+                    and not self.results.get(check.id)
+                ):
+                    self.results.pop(check.id, None)
+        elif any(self._service in check.services for check in self._checks if check.id in self.results):
+            self.ruled_out.update(
+                check.id
+                for check in self._checks
+                if check.services and self._service not in check.services and check.id not in self.results
+            )
+        for check, error in errors.items():
+            # Web servers treat proxy requests in arbitrary ways, and `webcheck` reports their outages.
+            if self._service in check.services and self._service != "http":
+                raise ConnectionError(f"{check.id}: {str(error) or 'The response timed out.'}")
+
+    def _is_likely(self, check: Check) -> bool:
+        if self._service in check.services or self._job.options.values.get("only"):
+            return True
+        return self._endpoint[1] in check.ports and not (self._service and check.services)
+
+    async def _check_encryption(self, handshake: Handshake) -> None:
+        if not self._tls_checks:
+            return
+        if not handshake.is_tls and self._service in _STARTTLS:
+            self._starttls = _STARTTLS[self._service]
             with await self._egress.connect(*self._endpoint) as sock:
-                if await self._upgrade(sock):
-                    handshake = await TlsClient(sock, self._host).handshake()
-        if handshake is None:
-            self.results |= dict.fromkeys(TLS_CHECKS)
-        else:
+                is_offered = await self._upgrade(sock)
+                self.has_responded = True
+                if is_offered:
+                    handshake = replace(await TlsClient(sock, self._host).handshake(), is_tls=True)
+        if handshake.is_tls:
             await self._check_tls(handshake)
+        elif self.has_responded:
+            self.ruled_out |= self._tls_checks
 
     async def _upgrade(self, sock: socket.socket) -> bool:
         """Read the service's greeting, request STARTTLS and return whether the service agreed."""
@@ -136,38 +218,44 @@ class _ServiceChecker:
         accepted: set[str] = set()
         try:
             for version in sorted(OBSOLETE_VERSIONS, reverse=True):
-                with await self._egress.connect(*self._endpoint) as sock:
-                    if self._starttls and not await self._upgrade(sock):
-                        raise ConnectionError(
-                            "The TLS versions could not be checked, because the service accepted STARTTLS "
-                            "on the first connection but refused it on a later one."
-                        )
-                    legacy = await offer_version(sock, self._host, version)
+                legacy = await self._offer(version)
                 if legacy is not None and legacy.version in OBSOLETE_VERSIONS.values():
                     accepted.add(str(legacy.version))
-                    self.results[TLS_OBSOLETE_VERSION] = f"Accepted versions: {', '.join(sorted(accepted))}"
+                    self.results["tls-obsolete-version"] = f"Accepted versions: {', '.join(sorted(accepted))}"
                     session = session or legacy
         finally:
             if session is not None:
                 self.results |= check_certificate(session, self._host, datetime.now(UTC))
         if session is None:
             raise ssl.SSLError
-        self.results.setdefault(TLS_OBSOLETE_VERSION, None)
+        self.results.setdefault("tls-obsolete-version", None)
+        for check_id, suites in _WEAK_SUITES.items():
+            if check_id in self._tls_checks:
+                is_accepted = await self._offer(0x0303, suites) is not None
+                evidence = "The server accepted a handshake that offered only these cipher suites."
+                self.results[check_id] = evidence if is_accepted else None
 
-    async def _check_redis(self, ping: Awaitable[bytes]) -> None:
-        try:
-            reply = await ping
-        except OSError:
-            return  # Many other protocols ignore an unknown request or disconnect.
-        if reply and not _TEMPORARY_ERROR.match(reply):
-            is_open = reply == b"+PONG\r\n"
-            self.results[REDIS_NO_AUTH] = "PING without credentials returned +PONG." if is_open else None
+    async def _offer(self, version: int, suites: Sequence[int] = LEGACY_SUITES) -> TlsSession | None:
+        with await self._egress.connect(*self._endpoint) as sock:
+            if self._starttls and not await self._upgrade(sock):
+                raise ConnectionError(
+                    "The TLS versions could not be checked, because the service accepted STARTTLS "
+                    "on the first connection but refused it on a later one."
+                )
+            return await offer_version(sock, self._host, version, suites)
+
+
+def _could_apply(check: Check, banner: str | None) -> bool:
+    """Return whether to try a check on an unknown service, given its greeting or the lack of one."""
+    if check.tcp and not check.tcp[0].send:
+        return banner is not None and search(check.tcp[0].expect, f"{banner}\r\n".encode()) is not None
+    return banner is None and not check.default_login
 
 
 async def _request(sock: socket.socket, command: bytes, pattern: re.Pattern[bytes]) -> bytes:
     """Send a command and return the first reply line that matches the pattern, or raise `OSError`."""
     loop, reply = asyncio.get_running_loop(), b""
-    async with asyncio.timeout(REPLY_TIMEOUT_S):
+    async with asyncio.timeout(exchanges.SLOW_REPLY_TIMEOUT_S):
         await loop.sock_sendall(sock, command)
         while len(reply) < _MAX_REPLY_BYTES and (data := await loop.sock_recv(sock, _MAX_REPLY_BYTES)):
             reply += data

@@ -17,6 +17,7 @@ from runlane.probes import (
     noop,
     portprobe,
     screenshot,
+    udpcheck,
     webcheck,
     webcrawl,
     webprobe,
@@ -24,11 +25,13 @@ from runlane.probes import (
 from runlane.probes.job import RunJob
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
+from runlane.tools.checks import builtin_checks
 
 PROBES: Final[Mapping[str, RunJob]] = {
     "dnsprobe": dnsprobe.run_job,
     "dnscheck": dnscheck.run_job,
     "netcheck": netcheck.run_job,
+    "udpcheck": udpcheck.run_job,
     "portprobe": portprobe.run_job,
     "webprobe": webprobe.run_job,
     "webcrawl": webcrawl.run_job,
@@ -59,6 +62,7 @@ def warm_up() -> None:
     for name in _LAZY_IMPORTS:
         with suppress(ImportError):
             import_module(name)
+    builtin_checks()
     for _ in range(_WARM_UP_RUNS):
         _run_empty_job()
 

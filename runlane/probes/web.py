@@ -6,6 +6,7 @@ It contacts only hosts that the job may scan, limits size and time, and does not
 import asyncio
 import re
 import secrets
+import socket
 import ssl
 from collections import defaultdict
 from collections.abc import Mapping
@@ -20,6 +21,7 @@ from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, Pr
 from runlane.probes.resolver import DnsLookupError
 from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.tls import permissive_context, read_session
+from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import select_start_urls
 from runlane.tools.urls import MalformedUrl, Url, parse_url
@@ -146,9 +148,19 @@ class WebClient:
                 writer.transport.abort()
 
     async def get(
-        self, url: Url, max_body: int = MAX_BODY_BYTES, headers: Mapping[str, str] = _NO_HEADERS
+        self,
+        url: Url,
+        max_body: int = MAX_BODY_BYTES,
+        headers: Mapping[str, str] = _NO_HEADERS,
+        *,
+        method: str = "GET",
+        body: str = "",
+        is_anonymous: bool = False,
     ) -> WebResponse:
-        """Send a GET request and return as much of the response as arrives.
+        """Send a request and return as much of the response as arrives.
+
+        `is_anonymous` leaves out the job's custom headers, which may hold credentials. The header value
+        `{{address}}` stands for the server's IP address and port.
 
         If the server responds that it is throttling requests, the request may be repeated once after a pause.
         Requests with extra `headers`, such as login attempts, are never repeated.
@@ -158,7 +170,13 @@ class WebClient:
             EgressDenied: The URL is excluded or out of scope.
         """
         self._check_path(url)
-        response = await self._send(url, max_body, headers)
+        is_own_service = (url.host, url.port) == (self.start.host, self.start.port)
+        custom = self._custom_headers if is_own_service and not is_anonymous else {}
+        if "{{address}}" in headers.values() and self._scope is not None:
+            address = format_endpoint(await self._scope.resolve(url.host, url.port), url.port)
+            headers = {name: value.replace("{{address}}", address) for name, value in headers.items()}
+        request = _build_request(method, url, body.encode(), custom, headers)
+        response = await self._send(url, max_body, request)
         if response.status not in _THROTTLED or headers:
             return response
         retry_after = response.headers.get("retry-after", "")
@@ -167,7 +185,7 @@ class WebClient:
             max_delay_s = min(_MAX_RETRY_DELAY_S, self._deadline - self._loop.time())
             if self._failed_retries < _MAX_FAILED_RETRIES and delay_s <= max_delay_s:
                 await asyncio.sleep(delay_s)
-                response = await self._send(url, max_body, headers)
+                response = await self._send(url, max_body, request)
                 self._failed_retries = self._failed_retries + 1 if response.status in _THROTTLED else 0
         return response
 
@@ -198,9 +216,7 @@ class WebClient:
         if self.exclusions.covers(url):
             raise EgressDenied(f"{url} is excluded from scanning.")
 
-    async def _send(self, url: Url, max_body: int, headers: Mapping[str, str]) -> WebResponse:
-        is_own_service = (url.host, url.port) == (self.start.host, self.start.port)
-        request = _build_request(url, self._custom_headers if is_own_service else {}, headers)
+    async def _send(self, url: Url, max_body: int, request: bytes) -> WebResponse:
         if self._idle[url.origin] and self._loop.time() < self._deadline:
             await self._egress.pace()
         if self._loop.time() >= self._deadline:
@@ -253,6 +269,9 @@ class WebClient:
             if not writer.is_closing():
                 session = read_session(writer.get_extra_info("ssl_object")) if url.scheme == "https" else None
                 writer.write(request)
+                # A server that writes headers and body separately would wait 40 ms for a delayed ACK.
+                with suppress(AttributeError, OSError):
+                    writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             async with self._timeout(REQUEST_TIMEOUT_S):
                 await reader.read_head(stream)
                 answered = self._loop.time()
@@ -284,14 +303,15 @@ class WebClient:
         )
 
 
-def _build_request(url: Url, *added: Mapping[str, str]) -> bytes:
+def _build_request(method: str, url: Url, body: bytes, *added: Mapping[str, str]) -> bytes:
+    length = {"Content-Length": str(len(body))} if body or method != "GET" else {}
     lines = {
         name.lower(): f"{name}: {value}\r\n"
-        for headers in ({"Host": url.authority}, _HEADERS, *added)
+        for headers in ({"Host": url.authority}, _HEADERS, *added, length)
         for name, value in headers.items()
     }
     target = f"{url.path}?{url.query}" if url.query else url.path
-    return f"GET {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode()
+    return f"{method} {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode() + body
 
 
 def _is_tls_refusal(error: Exception | None) -> bool:

@@ -1,6 +1,6 @@
 """Read-only vulnerability checks for a web service, chosen for a low false positive rate.
 
-The site's root is checked first, then the directories where earlier scans found vulnerabilities, then those
+The site's root is checked first, then the URLs of earlier findings, then the pages and directories
 that a crawl reveals. Default credentials are tried only with the option `default_logins`, because login
 attempts are intrusive.
 """
@@ -8,34 +8,37 @@ attempts are intrusive.
 import base64
 import secrets
 import sys
-from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
-from runlane.probes import checks
 from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
 from runlane.probes.web import ClosedWithoutResponse, NoHttpResponse, WebClient, web_result
+from runlane.probes.web_detectors import find_match, shows_product
 from runlane.probes.webcrawl import DEFAULT_PAGES, MAX_PAGES, Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
+from runlane.tools.checks import select_checks
+from runlane.tools.checks.model import Check, HttpRule
 from runlane.tools.outcomes import JobReason
-from runlane.tools.paths import MAX_KNOWN_URLS
+from runlane.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.tools.urls import Url, parse_url
 
 DEFAULT_DIRECTORIES: Final = 50
 MAX_DIRECTORIES: Final = 500
 
-_LISTING: Final = "directory-listing"
-_FILE_CHECKS: Final = {
-    "exposed-git": (".git/HEAD", checks.find_exposed_git),
-    "exposed-env": (".env", checks.find_exposed_env),
-}
 _MAX_BODY_BYTES: Final = 256 * 1024
+_MAX_SCRIPT_BYTES: Final = 8 * 1024 * 1024
 _MAX_DIRECTORY_DEPTH: Final = 8
+_MAX_FAILURES: Final = 8
+"""Consecutive requests that are unanswered or rate limited before the job gives up."""
 _NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
+_UNLINKED_DIRECTORIES: Final = ("/backup/", "/backups/", "/data/", "/files/", "/logs/", "/uploads/")
+_PLAIN_GET: Final = HttpRule()
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -51,40 +54,117 @@ class _Checker:
         self._root = parse_url(client.start.origin)
         self._is_reachable = False
         self._problem: Inconclusive | None = None
-        self._covered: list[str] = []
-        """The checks that were conclusive at the root."""
-        self._settled: set[str] = set()
-        """The paths at which a check was conclusive."""
+        self._failures = 0
+        self._unanswered: set[Url] = set()
+        checks = select_checks("webcheck", job.options.values)
+        # The few checks of every directory go first, in case a firewall bans the scanner after a while.
+        checks.sort(key=lambda check: check.http is None or check.http.scope != "directories")
+        self._rules = {check: check.http for check in checks if check.http}
+        self._page_rules = {check: rule for check, rule in self._rules.items() if rule.scope == "pages"}
+        self._results: dict[tuple[Check, Url], bool | None] = {}
+        """Whether each check matched at each URL, or None if it was inconclusive."""
+        self._covered: set[str] = set()
+        """The checks that were conclusive at the root or at an earlier finding."""
+        self._page_findings: set[tuple[Check, str]] = set()
         self._directories: set[str] = set()
+        self._products: dict[tuple[Check, str], None] = {}
+        """The top-level directories whose pages mention a check's product, in the order found."""
+        self._index: WebResponse | None = None
+        """The response for the directory that is being checked."""
+        self._front_page: WebResponse | None = None
+        """The page to which `_index` redirects."""
 
     async def run(self) -> ProbeResult:
-        root = await self._check_directory("/")
-        if root is not None:
-            await self._check_headers(root)
-            if self._job.options.values.get("default_logins") is True:
-                await self._check_logins(root)
-        known = [url for text in self._job.target.known_urls if (url := self._root.join(text))]
-        known = [url for url in known if url.path != "/"]
+        await self._check_application("/")
+        for start in self._client.start_urls:
+            parent, _, name = start.path.rpartition("/")
+            if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
+                await self._check_application(directory)
+        unsettled = await self._recheck_findings()
         if self._covered:
-            await self._check_subdirectories({_finding_directory(url) for url in known} - {"/"})
-        coverage: dict[str, object] = {"url": self._root.origin, "checks": self._covered}
-        if unsettled := {str(url) for url in known if url.path not in self._settled}:
+            for check, rule in self._rules.items():
+                for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
+                    await self._run_check(check, path)
+            await self._check_subdirectories()
+        coverage: dict[str, object] = {"url": self._root.origin, "checks": sorted(self._covered)}
+        if unsettled:
             coverage["inconclusive"] = sorted(unsettled)
         problem = self._problem
         if problem and self._is_reachable and problem.reason is JobReason.UNREACHABLE:
             problem = replace(problem, reason=JobReason.INCOMPLETE)
         # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
-        is_complete = bool(self._covered) and len(self._job.target.known_urls) < MAX_KNOWN_URLS
+        is_complete = bool(self._covered) and len(self._job.target.known_findings) < MAX_KNOWN_FINDINGS
         return replace(web_result(coverage, problem, reachable=self._is_reachable), complete=is_complete)
 
-    async def _check_subdirectories(self, known: set[str]) -> None:
-        for path in sorted(known):
-            await self._check_directory(path)
+    async def _check_application(self, directory: str) -> None:
+        """Run all applicable checks on the application whose front page is `directory`."""
+        page = self._index = await self._get(self._locate(directory, "/"))
+        if page is not None and (page.status, directory, self._root.scheme) == (404, "/", "https"):
+            page = self._index = await self._find_plain_root() or page
+        if page is not None:
+            chain, problem = await follow_redirects(self._client, page, same_origin=True)
+            self._note(problem)
+            await self._check_page(page)
+            if directory == "/" and await self._is_conclusive(page):
+                self._covered.update(check.id for check in self._page_rules)
+            page = chain[-1]
+        self._front_page = page
+        # An ordinary site is spared the requests for products that it does not mention. An error, an API or
+        # a page without a title could belong to any product.
+        is_ordinary = page is not None and page.status == 200 and bool(page.page.title)
+        # A site that wants a login for every path may count each request as a failed one, and lock up.
+        is_locked = page is not None and page.status == 401 and await self._refuses_any_path(directory)
+        for check, rule in self._rules.items():
+            is_likely = self._root.port in check.ports or shows_product(rule, page) or rule.scope != "root"
+            is_spared = is_locked or (is_ordinary and rule.product)
+            if is_likely or not is_spared or self._job.options.values.get("only"):
+                await self._run_check(check, directory)
+
+    async def _refuses_any_path(self, directory: str) -> bool:
+        control = await self._get(self._locate(directory, f"/{secrets.token_hex(12)}"))
+        return control is not None and control.status == 401
+
+    async def _find_plain_root(self) -> WebResponse | None:
+        """Switch to plain HTTP if the application is there. Traefik, for one, accepts TLS on every port."""
+        with suppress(NoHttpResponse):
+            page = await self._client.get(replace(self._root, scheme="http"))
+            if page.status < 400 and (page.redirect or page.url).origin == page.url.origin:
+                self._root = page.url
+                return page
+        return None
+
+    async def _recheck_findings(self) -> set[str]:
+        """Repeat the check of each earlier finding, and return the URLs at which it was inconclusive."""
+        checks = {check.id: check for check in self._rules}
+        unsettled, uncovered = set(), set()
+        for check_id, _, text in (each.partition(" ") for each in self._job.target.known_findings):
+            if check_id not in checks or (url := self._root.join(text)) is None:
+                continue
+            if await self._recheck(checks[check_id], replace(url, scheme=self._root.scheme)):
+                self._covered.add(check_id)
+            elif text == url.origin:
+                uncovered.add(check_id)  # The URLs act as prefixes, so this one would keep all findings open.
+            else:
+                unsettled.add(text)
+        self._covered -= uncovered
+        return unsettled
+
+    async def _recheck(self, check: Check, url: Url) -> bool:
+        if check in self._page_rules:
+            page = await self._get(url, max_body=_MAX_SCRIPT_BYTES)
+            return page is not None and await self._report(check, page) is not None
+        for path in self._rules[check].paths:
+            directory = url.path.removesuffix(self._locate("/", path).path) + "/"
+            if self._locate(directory, path).path == url.path:
+                return await self._try_path(check, directory, path) is not None
+        return False
+
+    async def _check_subdirectories(self) -> None:
         limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
         if limit == 0:
             return
         max_pages = self._job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
-        crawler = Crawler(self._client, max_pages, self._collect_directories)
+        crawler = Crawler(self._client, max_pages, self._visit)
         await crawler.run()
         self._note(crawler.problem)
         paths = sorted(self._directories, key=lambda path: (path.count("/"), path))
@@ -92,10 +172,25 @@ class _Checker:
             detail = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
             self._note(Inconclusive(JobReason.INCOMPLETE, detail))
         for path in paths[:limit]:
-            if path not in known:
-                await self._check_directory(path)
+            for check, rule in self._rules.items():
+                if rule.scope == "directories":
+                    await self._run_check(check, path)
+        found = {check for (check, _), matched in self._results.items() if matched}
+        for check, path in self._products:
+            if check not in found and not check.default_login and path in paths[:limit]:
+                await self._run_check(check, path)
 
-    async def _collect_directories(self, link: Link, response: WebResponse | None) -> None:
+    async def _visit(self, link: Link, response: WebResponse | None) -> None:
+        """Check a crawled page, and collect the directories and products that it reveals."""
+        if response is not None and response.is_truncated and link.source == "script" and self._page_rules:
+            response = await self._get(link.url, max_body=_MAX_SCRIPT_BYTES) or response
+        if response is not None:
+            await self._check_page(response)
+            if response.is_html and link.url.path.count("/") > 1:
+                top = f"/{link.url.path.split('/')[1]}/"
+                for check, rule in self._rules.items():
+                    if shows_product(rule, response):
+                        self._products[check, top] = None
         urls = [link.url] if link.is_followed else []
         for tag in response.page.tags if response else ():
             reference = tag.attributes.get("href" if tag.name == "link" else "src")
@@ -109,58 +204,114 @@ class _Checker:
                 path += f"{segment}/"
                 self._directories.add(path)
 
-    async def _check_directory(self, path: str) -> WebResponse | None:
-        """Check a web directory for a listing and for exposed files.
+    async def _check_page(self, page: WebResponse) -> None:
+        for check, rule in self._page_rules.items():
+            evidence = find_match(rule, page)
+            # Text in a site's template is reported only for the first page.
+            if evidence and not (page.is_html and (check, evidence) in self._page_findings):
+                self._page_findings.add((check, evidence))
+                await self._report(check, page)
 
-        Returns the response to the request for the directory itself, or None if that request failed.
-        """
-        index = await self._get(path)
-        if index is not None:
-            await self._report(_LISTING, index, checks.find_listing(index))
-        for check, (name, find) in _FILE_CHECKS.items():
-            await self._check_file(check, path, name, find)
-        return index
+    async def _run_check(self, check: Check, directory: str) -> None:
+        rule, results = self._rules[check], []
+        for path in rule.paths:
+            results.append(await self._try_path(check, directory, path))
+            # Each exposed file is a finding, but the paths of a product or a login are alternatives.
+            if results[-1] and (rule.product or check.default_login or path == "/"):
+                break
+        if directory == "/" and results and None not in results:
+            self._covered.add(check.id)
 
-    async def _check_file(
-        self, check: str, directory: str, name: str, find: Callable[[WebResponse], str | None]
-    ) -> None:
-        response = await self._get(directory + name)
+    async def _try_path(self, check: Check, directory: str, path: str) -> bool | None:
+        """Run a check at one path, once per job. Return whether it matched, or None if inconclusive."""
+        url = self._locate(directory, path)
+        if (check, url) not in self._results:
+            attempt = self._try_logins(check, url) if check.default_login else self._try_url(check, url, path)
+            self._results[check, url] = await attempt
+        return self._results[check, url]
+
+    async def _try_url(self, check: Check, url: Url, path: str) -> bool | None:
+        rule = self._rules[check]
+        response = await self._get(url, rule)
         if response is None:
-            return
-        evidence = find(response)
-        # If a random path matches too, the server has a catch-all page.
-        if evidence and (baseline := await self._get(directory + secrets.token_hex(12))) and find(baseline):
-            evidence = None
-        await self._report(check, response, evidence)
+            return None
+        if path == "/" and rule.scope == "root" and rule.method == "GET":
+            if response is self._index and self._front_page:
+                page = self._front_page
+            else:
+                page = (await follow_redirects(self._client, response, same_origin=True))[0][-1]
+            response = response if page is response or page.redirect else replace(page, url=url)
+            url = page.url
+        if rule.detector == "headers" and response.error and not response.body:
+            return None  # The missing headers may have been cut off.
+        if find_match(rule, response):
+            if path != "/" and response.status == 200:
+                # If a random path matches too, the server has a catch-all page.
+                parent = url.path.removesuffix(self._locate("/", path).path)
+                control = await self._get(
+                    replace(url, path=f"{parent}/{secrets.token_hex(12)}", query=""), rule
+                )
+                if control is not None and find_match(rule, control):
+                    return False
+            if "CWE-306" in check.cwe and self._job.options.headers():
+                # Authentication is not missing if the job's own credentials opened the page.
+                anonymous = await self._get(url, rule, is_anonymous=True)
+                if anonymous is None:
+                    return None
+                response = replace(anonymous, url=response.url)
+        return await self._report(check, response)
 
-    async def _check_headers(self, root: WebResponse) -> None:
-        chain, problem = await follow_redirects(self._client, root, same_origin=True)
-        page = chain[-1]
-        has_all_headers = page.error is not None and bool(page.body)
-        if problem is None or has_all_headers:
-            evidence = checks.find_missing_headers(page)
-            await self._report("missing-security-headers", replace(page, url=root.url), evidence)
-        self._note(problem)
+    async def _try_logins(self, check: Check, url: Url) -> bool | None:
+        """Send each default password once, and only to the product that it belongs to."""
+        rule = self._rules[check]
+        challenge = await self._get(url)
+        if challenge is None or not await self._is_conclusive(challenge):
+            return None
+        is_basic = "{{value}}" not in rule.body
+        if is_basic and challenge.status not in (401, 403):
+            return False
+        if rule.product and not (shows_product(rule, challenge) or shows_product(rule, self._front_page)):
+            return False
+        for value in check.values:
+            token = base64.b64encode(value.encode()).decode()
+            headers = {**rule.headers, "Authorization": f"Basic {token}"} if is_basic else rule.headers
+            login = replace(rule, headers=headers, body=rule.body.replace("{{value}}", value))
+            response = await self._get(url, login, is_anonymous=True)
+            if response is None:
+                return None
+            user = f"User {value.partition(':')[0]}" if is_basic else "The default user"
+            summary = f"{user} logged in with a default password (HTTP {response.status})."
+            if (matched := await self._report(check, response, summary)) is not False:
+                return matched
+        return False
 
-    async def _check_logins(self, root: WebResponse) -> None:
-        for name, password in checks.DEFAULT_LOGINS if checks.requires_basic_auth(root) else ():
-            token = base64.b64encode(f"{name}:{password}".encode()).decode()
-            response = await self._get("/", {"Authorization": f"Basic {token}"})
-            if response is None or not await self._is_conclusive(response):
-                return
-            if evidence := checks.find_default_login(response, name):
-                await self._report("default-login", response, evidence)
-                return
-        await self._report("default-login", root, None)
+    async def _report(self, check: Check, response: WebResponse, summary: str | None = None) -> bool | None:
+        """Emit a finding if the response matches. Return whether it did, or None if it is inconclusive."""
+        url = response.url
+        if evidence := find_match(self._rules[check], response):
+            if not self._results.get((check, url)):
+                self._results[check, url] = True
+                await self._emit(
+                    check.finding(summary or evidence, url=str(url), host=url.host, port=url.port)
+                )
+            return True
+        if response.redirect and "Host" in self._rules[check].headers:
+            response = self._index or response  # The redirect names the other host, so it cannot be followed.
+        is_unsupported = response.status in (405, 501) and self._rules[check].method != "GET"
+        # An API's refusal of anonymous clients is no ban, even if it applies to every path.
+        is_denied = (
+            response.status == 403 and response.content_type == "application/json" and "CWE-306" in check.cwe
+        )
+        return (
+            False
+            if is_unsupported
+            or (is_denied and not response.inconclusive)
+            or await self._is_conclusive(response)
+            else None
+        )
 
-    async def _report(self, check: str, response: WebResponse, evidence: str | None) -> None:
-        if evidence is not None:
-            await self._emit(checks.CHECKS[check].finding(response.url, evidence))
-        elif not await self._is_conclusive(response):
-            return
-        self._settled.add(response.url.path)
-        if _finding_directory(response.url) == "/":
-            self._covered.append(check)
+    def _locate(self, directory: str, path: str) -> Url:
+        return parse_url(self._root.origin + directory[1:] + path[1:])
 
     async def _is_conclusive(self, response: WebResponse) -> bool:
         """Return whether a response shows the real page, rather than a server error or a firewall block."""
@@ -171,47 +322,57 @@ class _Checker:
         self._note(problem)
         return problem is None
 
-    async def _get(self, path: str, headers: Mapping[str, str] | None = None) -> WebResponse | None:
+    async def _get(
+        self,
+        url: Url,
+        rule: HttpRule = _PLAIN_GET,
+        max_body: int = _MAX_BODY_BYTES,
+        *,
+        is_anonymous: bool = False,
+    ) -> WebResponse | None:
+        """Send a rule's request. Return None if the URL is excluded or the request failed.
+
+        If the server twice closes the connection without responding, but serves other paths, it is assumed
+        to block this URL on purpose, and an empty response is returned. Logins are never repeated.
+        """
+        is_plain = rule.method == "GET" and not (rule.headers or is_anonymous) and max_body == _MAX_BODY_BYTES
+        if is_plain and self._index is not None and self._index.url == url:
+            return self._index
+        if self._failures >= _MAX_FAILURES or (is_plain and url in self._unanswered):
+            return None
+        send = partial(
+            self._client.get,
+            url,
+            max_body,
+            rule.headers,
+            method=rule.method,
+            body=rule.body,
+            is_anonymous=is_anonymous,
+        )
         try:
-            response = await self._request(replace(self._root, path=path), headers or {})
+            try:
+                response = await send()
+            except ClosedWithoutResponse:
+                if is_anonymous or not await self._client.serves_other_paths(url):
+                    raise
+                response = WebResponse(
+                    url, _NO_RESPONSE, {}, (), b"", is_truncated=False, elapsed_ms=0, tls=None
+                )
+                with suppress(ClosedWithoutResponse):
+                    response = await send()
         except EgressDenied:
             return None
         except NoHttpResponse as error:
+            self._failures += 1
+            self._unanswered.add(url)
             self._note(error.inconclusive)
             return None
         self._is_reachable = True
+        self._failures = self._failures + 1 if response.status == 429 else 0
         return response
-
-    async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
-        """Request a URL, retrying once if the server closes the connection without responding.
-
-        If that happens twice, the server is assumed to block this URL on purpose, and an empty response is
-        returned.
-
-        Raises:
-            ClosedWithoutResponse: The server closed the connection, and the request was not retried. There is
-                no retry for login attempts, or if the server fails to serve other paths too.
-        """
-        try:
-            return await self._client.get(url, _MAX_BODY_BYTES, headers)
-        except ClosedWithoutResponse:
-            if headers or not await self._client.serves_other_paths(url):  # Logins are never repeated.
-                raise
-        try:
-            return await self._client.get(url, _MAX_BODY_BYTES)
-        except ClosedWithoutResponse:
-            return WebResponse(url, _NO_RESPONSE, {}, (), b"", is_truncated=False, elapsed_ms=0, tls=None)
 
     def _note(self, problem: Inconclusive | None) -> None:
         self._problem = self._problem or problem
-
-
-def _finding_directory(url: Url) -> str:
-    """Return the directory to scan in order to recheck a vulnerability that was found at `url`.
-
-    For example, both `/app/.env` and `/app/.git/HEAD` give `/app/`.
-    """
-    return url.path.removesuffix(".git/HEAD").rpartition("/")[0] + "/"
 
 
 if __name__ == "__main__":

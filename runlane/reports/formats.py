@@ -35,12 +35,7 @@ MEDIA_TYPES: Final = {
     ReportFormat.SARIF: "application/sarif+json",
 }
 
-_CSV_COLUMNS: Final = (
-    "severity", "name", "check_id", "status", "location", "host", "port", "protocol", "url", "matched_at",
-    "discriminator", "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "tags", "description",
-    "evidence", "reproduction", "remediation", "reference_urls", "tool_id", "first_seen", "last_seen",
-    "stale_at", "id",
-)  # fmt: skip
+_FIRST_CSV_COLUMNS: Final = ("severity", "name", "check_id", "status", "location")
 
 
 def render(report: "Report", report_format: ReportFormat) -> bytes:
@@ -66,11 +61,14 @@ def _render_json(value: object) -> bytes:
 
 
 def _render_csv(report: "Report") -> bytes:
+    from runlane.reports.model import FINDING_FIELDS
+
+    columns = dict.fromkeys((*_FIRST_CSV_COLUMNS, *FINDING_FIELDS))
     output = io.StringIO()
     writer = csv.writer(output)
-    writer.writerow(_CSV_COLUMNS)
+    writer.writerow(columns)
     for finding in (*report.findings, *report.suppressed):
-        writer.writerow(csv_cell(getattr(finding, column)) for column in _CSV_COLUMNS)
+        writer.writerow(csv_cell(getattr(finding, column)) for column in columns)
     return output.getvalue().encode()
 
 

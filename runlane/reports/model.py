@@ -1,7 +1,7 @@
 """The content of a report, independent of its format."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import Final, TypeVar
 from uuid import UUID
@@ -22,11 +22,19 @@ from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
 from runlane.registry.runs.queries import RunSummary, get_run_summary
 from runlane.registry.targets.service import get_target
+from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.tools.addresses import parse_address
 from runlane.tools.records import RecordSeverity
 
 MAX_ENTRIES: Final = 50_000
 """Hosts, services or findings per report, which is built in memory."""
+
+FINDING_FIELDS: Final = tuple(
+    field.name
+    for field in fields(FindingRow)
+    if field.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "resolved_at")
+)
+"""The fields that CSV and SARIF export: all but references to other rows and nested or unused values."""
 
 _SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
 _SUPPRESSED: Final = (FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE)
@@ -37,7 +45,7 @@ _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 class Report:
     """The content of a scan report. The JSON format is this object, serialized.
 
-    `run`, `summary` and `diff` are set only in a report about one run.
+    `run`, `summary`, `diff` and `checks` are set only in a report about one run.
     """
 
     generated_at: datetime
@@ -58,6 +66,7 @@ class Report:
     run: RunSummary | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
+    checks: CheckSummary | None = None
 
 
 async def build_report(
@@ -110,6 +119,7 @@ async def _build_run_report(conn: Connection, workspace_id: UUID, run_id: UUID) 
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
+    report = replace(report, checks=await summarize_checks(conn, workspace_id, run_id, report.services))
     return replace(report, run=run, summary=summary, diff=await history.diff_run(conn, workspace_id, run_id))
 
 

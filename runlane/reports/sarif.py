@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 
 from runlane.registry.inventory.queries import FindingRow
-from runlane.reports.model import Report
+from runlane.reports.model import FINDING_FIELDS, Report
 from runlane.tools.hosts import format_endpoint
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
@@ -16,10 +16,8 @@ _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "lo
 _SCORES: Final = {"critical": "9.5", "high": "8.0", "medium": "5.5", "low": "2.0", "info": "0.0"}
 """SARIF has only three levels, so consumers derive the severity from a score in the matching CVSS range."""
 
-_PROPERTIES: Final = (
-    "severity", "status", "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "matched_at",
-    "evidence", "reproduction",
-)  # fmt: skip
+_RULE_FIELDS: Final = ("check_id", "name", "description", "remediation", "reference_urls", "tags")
+_PROPERTIES: Final = tuple(name for name in FINDING_FIELDS if name not in _RULE_FIELDS)
 
 
 def build_sarif(report: Report) -> dict[str, object]:
@@ -96,6 +94,8 @@ def _message(text: str) -> dict[str, str]:
 
 def _notifications(report: Report) -> Iterator[str]:
     yield from report.warnings
+    if report.checks and report.checks.unchecked:
+        yield f"No check ran on: {', '.join(report.checks.unchecked)}"
     for gap in report.summary.gaps if report.summary else ():
         subjects = ", ".join(each.subject for each in gap.subjects)
         yield f"Step {gap.step_id}: {gap.description}." + (

@@ -150,6 +150,7 @@ _ALL: Final = (
     Tool("portprobe", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, parallelism=25),
     Tool("dnscheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25, names_only=True),
     Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
+    Tool("udpcheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25),
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),

@@ -11,8 +11,8 @@ from runlane.tools.urls import DEFAULT_PORTS, Url, parse_url
 
 MAX_EXCLUDED_PATHS: Final = 100
 MAX_START_URLS: Final = 1_000
-MAX_KNOWN_URLS: Final = 200
-"""The limit on a job's `known_urls`. A list of this length may be partial."""
+MAX_KNOWN_FINDINGS: Final = 200
+"""The limit on a job's `known_findings`. A list of this length may be partial."""
 
 _SESSION_WORDS: Final = (
     "(?:log|sign)[_-]?(?:out|off)|end[_-]?session|abmelden|ausloggen|deconnexion|cerrar[_-]?sesion"

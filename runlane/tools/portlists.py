@@ -4,10 +4,12 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final, TypeAlias
 
+from runlane.tools.checks import builtin_checks
+
 MAX_PORT: Final = 65_535
 PROTOCOLS: Final = frozenset({"tcp", "udp"})
 
-DEFAULT_PORTS: Final = (
+_COMMON_PORTS: Final = (
     21, 22, 23, 25, 53, 80, 81, 88, 110, 111, 135, 139, 143, 161, 179, 389, 443, 445, 465, 514, 515, 548, 554,
     587, 631, 636, 873, 902, 990, 993, 995, 1080, 1099, 1194, 1433, 1521, 1723, 1883, 2049, 2082, 2083, 2181,
     2222, 2375, 2376, 2379, 3000, 3128, 3306, 3389, 4000, 4369, 4443, 4444, 4848, 5000, 5060, 5222, 5432,
@@ -16,7 +18,7 @@ DEFAULT_PORTS: Final = (
     8880, 8888, 8983, 9000, 9001, 9042, 9090, 9091, 9092, 9100, 9200, 9300, 9418, 9443, 9999, 10000, 10250,
     11211, 15672, 27017, 50000, 50070,
 )  # fmt: skip
-"""Ports of common services and of those often exposed by mistake."""
+"""Ports of common services. The default ports are these and the TCP ports of the built-in checks."""
 
 PRINTER_PORTS: Final = range(9100, 9108)
 """Raw printing ports. Scans only connect to them, because a printer would print any data sent there."""
@@ -33,7 +35,9 @@ class MalformedPorts(ValueError):
 def parse_ports(value: object) -> list[int]:
     """Parse a port list such as `"1-1024,8080"` into sorted, unique ports. None gives the default ports."""
     if value is None:
-        return sorted(DEFAULT_PORTS)
+        return sorted(
+            {*_COMMON_PORTS}.union(*(each.ports for each in builtin_checks().values() if not each.udp))
+        )
     return [port for low, high in parse_ranges(value) for port in range(low, high + 1)]
 
 

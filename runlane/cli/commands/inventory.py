@@ -73,10 +73,10 @@ _FINDINGS: Final = (
     Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
     Column("STATUS", "status"), Column("LAST SEEN", "last_seen"), Column("ID", "id"),
 )  # fmt: skip
-_FINDING_FIELDS: Final = (
-    "id", "name", "severity", "status", "location", "matched_at", "check_id", "discriminator", "tool_id",
-    "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "tags", "first_seen", "last_seen",
-    "stale_at", "resolved_at",
+_FINDING_SECTIONS: Final = ("description", "evidence", "reproduction", "remediation", "triage")
+_NOT_FINDING_DETAILS: Final = (
+    *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "asset_id",
+    "service_id", "host", "port", "url",
 )  # fmt: skip
 _SERVICE_FIELDS: Final = (
     "id", "host", "address", "port", "protocol", "is_tls", "service", "product", "version", "cpe", "banner",
@@ -146,8 +146,8 @@ def show_finding(
     if as_json:
         print_json(found)
         return
-    _print_details(found, _FINDING_FIELDS)
-    for name in ("description", "evidence", "reproduction", "remediation", "triage"):
+    _print_details(found, [name for name in found if name not in _NOT_FINDING_DETAILS])
+    for name in _FINDING_SECTIONS:
         _print_section(name.capitalize(), found[name])
     _print_section("References", found["reference_urls"])
     for each in get_field(found, "advisories", list[Json]):

@@ -32,9 +32,7 @@ def scan(
     allow: Allow = None,
     ports: Annotated[
         list[str] | None,
-        typer.Option(
-            "--ports", metavar="LIST", help="TCP ports, as in 22,8000-8100. Defaults to common ports."
-        ),
+        typer.Option("--ports", metavar="LIST", help="Ports, as in 22,8000-8100. Defaults to common ports."),
     ] = None,
     exact: Annotated[bool, typer.Option("--exact", help="Leave out the targets' subdomains.")] = False,
     exclude: Annotated[
@@ -48,6 +46,10 @@ def scan(
     default_logins: Annotated[
         bool, typer.Option("--default-logins", help="Try vendors' default passwords. May lock accounts.")
     ] = False,
+    checks: Annotated[
+        list[Path] | None,
+        typer.Option("--checks", metavar="PATH", help="Add a check file or a directory of them. Repeatable."),
+    ] = None,
     definition: Definition = DEFAULT_DEFINITION,
     no_external: Annotated[
         bool, typer.Option("--no-external", help="Do not use nmap, nuclei or other installed programs.")
@@ -100,6 +102,7 @@ def scan(
         templates=templates or (),
         options=options or (),
         default_logins=default_logins,
+        checks=checks or (),
         reports=reports or (),
         fail_on=fail_on,
     )

@@ -505,6 +505,7 @@ def _probe_steps(names_step: str) -> dict[str, object]:
         "findings": _builtin_step("Web checks", "webcheck", "http"),
         "dns_checks": _builtin_step("DNS checks", "dnscheck", names_step),
         "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
+        "udp_checks": _builtin_step("UDP checks", "udpcheck", names_step),
     }
 
 

@@ -3,11 +3,13 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
+from runlane.db.tables import vulnerabilities
 from runlane.events import scrub_text
 from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
@@ -36,10 +38,12 @@ from runlane.tools.records import FindingRecord, RecordSeverity, digest
 MAX_MATCHES: Final = 100
 """Distinct matches kept per finding."""
 
-_RECORD_COLUMNS: Final = (
-    "name", "severity", "url", "port", "protocol", "description", "remediation", "cwe", "cve", "cvss_score",
-    "cvss_vector", "epss_score", "cpe", "tags",
-)  # fmt: skip
+_RECORD_COLUMNS: Final = tuple(
+    field.name
+    for field in fields(FindingRecord)
+    if field.name in vulnerabilities.c
+    and field.name not in ("discriminator", "evidence", "matched_at", "reproduction")  # redacted first
+)
 """The columns that are copied from record fields of the same name."""
 
 _COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint,
@@ -87,6 +91,7 @@ RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprin
 """
 
 # Only open findings resolve automatically. Accepted and false positive ones keep their status.
+# A job without a port covers the UDP ports of its checks.
 # OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
 _CLOSE: Final = f"""
 WITH missing AS (
@@ -102,7 +107,8 @@ WITH missing AS (
   WHERE v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
     AND v.check_id <> ALL (job.inconclusive_checks)
     AND (v.profile_key = job.profile_key AND (cardinality(job.tags) = 0 OR v.tags && job.tags)
-         OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks) AND v.port IS NOT DISTINCT FROM job.port
+         OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks)
+            AND (v.port IS NOT DISTINCT FROM job.port OR job.port IS NULL AND v.protocol = 'udp')
             AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)
   GROUP BY v.id
 ), counted AS (

@@ -408,11 +408,12 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
 
     An example is `{"host": "a.example.com", "port": 443, "checks": ["weak-tls"]}`. The report may have `url`
     instead of `host` and `port`. Instead of listing `checks`, it may name a set of checks in `profile`.
+    Checks in `ruled_out` count as passed: the software that they test is not there.
     """
     try:
         fields = Fields.from_raw(dict(coverage))
         selection = (
-            fields.texts("checks", 200, MAX_CHECKS),
+            fields.texts("checks", 200, MAX_CHECKS) + fields.texts("ruled_out", 200, MAX_CHECKS),
             fields.excerpt("profile", 16_384),
             fields.texts("inconclusive_checks", 200, MAX_CHECKS),
             fields.texts("tags", 100, MAX_CHECKS),

@@ -5,7 +5,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.tools.paths import MAX_KNOWN_URLS
+from runlane.tools.paths import MAX_KNOWN_FINDINGS
 
 _WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot", "nuclei"})
 
@@ -14,11 +14,11 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'domain', CASE WHEN t.kind = 'domain' THEN t.value END,
   'url', CASE WHEN j.tool_id = 'nuclei' AND s.web_seen_at IS NOT NULL THEN s.url END,
   'was_web', CASE WHEN j.tool_id = 'webprobe' THEN s.web_seen_at IS NOT NULL END,
-  'known_urls', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
-    SELECT DISTINCT v.url FROM vulnerabilities v
+  'known_findings', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
+    SELECT DISTINCT v.check_id || ' ' || v.url FROM vulnerabilities v
     WHERE v.workspace_id = $1 AND v.asset_id = j.asset_id AND v.port = s.port AND v.tool_id = j.tool_id
       AND v.resolved_at IS NULL AND v.url IS NOT NULL
-    ORDER BY v.url LIMIT $3
+    ORDER BY 1 LIMIT $3
   ) END
 )) AS context
 FROM jobs j
@@ -38,9 +38,9 @@ async def get_web_context(
     - `domain`: the target's domain.
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
-    - `known_urls`: the URLs of the service's open findings.
+    - `known_findings`: the service's open findings, each as a check ID, a space and a URL.
     """
     if tool_id not in _WEB_TOOLS:
         return {}
-    rows = await conn.fetch(_CONTEXT, workspace_id, job_ids, MAX_KNOWN_URLS)
+    rows = await conn.fetch(_CONTEXT, workspace_id, job_ids, MAX_KNOWN_FINDINGS)
     return {row["id"]: row["context"] for row in rows}

@@ -14,7 +14,9 @@ from runlane.tools.adapters.options import (
     Schema,
     integer,
     strict,
+    word_list,
 )
+from runlane.tools.checks.validation import validate_custom_checks
 from runlane.tools.hosts import MalformedHost, normalize_name
 
 
@@ -32,6 +34,12 @@ _CRAWL_OPTIONS: Final = {
     "headers": HEADERS,
     "max_pages": integer(1, 5_000),
 }
+_SELECTION_OPTIONS: Final = dict.fromkeys(("only", "skip"), word_list())
+_CHECK_OPTIONS: Final = {
+    **_SELECTION_OPTIONS,
+    "checks": strict(Annotated[list[object], AfterValidator(validate_custom_checks)]),
+    "default_logins": FLAG,
+}
 
 PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
     "dnsprobe": {
@@ -40,12 +48,13 @@ PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
         ),
         "concurrency": integer(1, 100),
     },
-    "dnscheck": {},
-    "netcheck": {},
+    "dnscheck": _SELECTION_OPTIONS,
+    "netcheck": _CHECK_OPTIONS,
+    "udpcheck": {**_CHECK_OPTIONS, "ports": PORTS},
     "portprobe": {"ports": PORTS, "concurrency": integer(1, 300)},
     "webprobe": {**_PATH_OPTIONS, "headers": HEADERS},
     "webcrawl": _CRAWL_OPTIONS,
-    "webcheck": {**_CRAWL_OPTIONS, "max_directories": integer(0, 500), "default_logins": FLAG},
+    "webcheck": {**_CRAWL_OPTIONS, **_CHECK_OPTIONS, "max_directories": integer(0, 500)},
     "screenshot": {
         **_PATH_OPTIONS,
         **dict.fromkeys(("width", "height"), integer(200, 4_000)),

@@ -102,6 +102,21 @@ async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harn
     assert (row["status"], row["resolved_at"], row["missed"]) == ("open", None, 0)
 
 
+async def test_udp_finding_resolves_only_if_its_check_is_covered(merge_harness: MergeHarness) -> None:
+    host = {"host": "app.lab.test"}
+    records = [
+        {**host, "check": check, "name": check, "severity": "low", "port": 161, "protocol": "udp"}
+        for check in "abc"
+    ]
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, *records, minute=0))
+
+    for minute in (1, 2):
+        coverage = {**host, "checks": ["a"], "ruled_out": ["b"]}
+        await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=coverage))
+
+    assert [row["check_id"] for row in await merge_harness.rows(ROW) if row["status"] == "open"] == ["c"]
+
+
 async def test_finding_events_include_the_run_id(merge_harness: MergeHarness) -> None:
     """Notifications use the run ID to group events into digests."""
     merges = [

@@ -25,7 +25,10 @@ RETURNING id
 
 @pytest.mark.parametrize(
     ("tool", "fields"),
-    [("webprobe", {"was_web": True}), ("webcheck", {"known_urls": [ORIGIN + "old/.git/HEAD"]})],
+    [
+        ("webprobe", {"was_web": True}),
+        ("webcheck", {"known_findings": [f"exposed-git {ORIGIN}old/.git/HEAD"]}),
+    ],
 )
 async def test_web_job_gets_its_domain_and_service_history(
     merge_harness: MergeHarness, tool: str, fields: dict[str, object]

@@ -115,7 +115,14 @@ class Pipeline:
         found = await self._stage("portprobe", hosts, PortRecord)
         ports = [(str(target["host"]), record) for target, record in found]
         services = [
-            {"host": host, "kind": "host", "address": record.address, "port": record.port, "tls": record.tls}
+            {
+                "host": host,
+                "kind": "host",
+                "address": record.address,
+                "port": record.port,
+                "tls": record.tls,
+                "service": record.service,
+            }
             for host, record in ports
         ]
         web = await self._stage("webprobe", services, HttpRecord)

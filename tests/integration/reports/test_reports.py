@@ -112,6 +112,15 @@ async def test_diff_and_report_of_older_runs_ignore_later_scans(
     assert "title: Shop → Admin" in await get(owner, "report", run=second, format="html")
 
 
+async def test_services_without_a_check_are_named(merge_harness: MergeHarness, owner: Caller) -> None:
+    run_id = await scan(merge_harness, 1, ports=[22])
+
+    checks = (await get(owner, "report", run=run_id))["checks"]
+
+    assert checks == {"distinct": 0, "total": 0, "unchecked": [f"{SSH} (unknown)"]}
+    assert "No check ran on 1 service." in await get(owner, "report", run=run_id, format="html")
+
+
 async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, owner: Caller) -> None:
     await scan(merge_harness, 1, EXPOSED_GIT)
     narrow = await scan(merge_harness, 2, ports=[22], scanned="22")

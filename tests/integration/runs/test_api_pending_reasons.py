@@ -133,7 +133,7 @@ async def test_run_groups_its_jobs_by_pending_reason(api: ApiHarness, caller: Ca
         "subdomains": [(1, "no_worker")],
         **{
             step: [(0, "upstream")]
-            for step in ("ports", "http", "urls", "findings", "dns_checks", "service_checks")
+            for step in ("ports", "http", "urls", "findings", "dns_checks", "service_checks", "udp_checks")
         },
     }
     assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waiting for subdomains"]

@@ -46,6 +46,7 @@ def test_full_scenario_plants_every_check(full: LabManifest) -> None:
         "open-zone-transfer",
         "tls-expired",
         "tls-self-signed",
+        "imap-cleartext",
         "default-login",
     }
 

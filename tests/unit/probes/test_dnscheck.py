@@ -17,6 +17,10 @@ ZONES = {
         unlisted A 127.0.0.3
         app CNAME www
         shop CNAME gone.closed.test.
+        _acme-challenge CNAME acme.cdn.example.
+        lapsed CNAME www.unregistered.example.
+        british CNAME www.unregistered.co.uk.
+        azure CNAME gone.azurewebsites.net.
         store CNAME shop
         blog CNAME host.broken.test.
         loop CNAME loop
@@ -24,6 +28,7 @@ ZONES = {
     """,
     "open.test": "* A 127.0.0.2\nsame A 127.0.0.2",
     "wild.test": "* A 127.0.0.2\n*.dev A 127.0.0.3\napi.dev A 127.0.0.4\nsame A 127.0.0.2",
+    **dict.fromkeys(("example", "cdn.example", "co.uk", "azurewebsites.net"), ""),
     "broken.test": None,
     "broken.closed.test": None,
 }
@@ -50,8 +55,12 @@ async def discover(resolver: str, zone: str, words: list[str], known: list[str])
 @pytest.mark.parametrize(
     ("host", "expected"),
     [
-        ("shop.closed.test", ["dangling-cname"]),
-        ("store.closed.test", ["dangling-cname"]),
+        ("shop.closed.test", ["stale-cname"]),
+        ("store.closed.test", ["stale-cname"]),
+        ("_acme-challenge.closed.test", ["stale-cname"]),
+        ("lapsed.closed.test", ["dangling-cname"]),
+        ("british.closed.test", ["dangling-cname"]),
+        ("azure.closed.test", ["dangling-cname"]),
         ("open.test", ["open-zone-transfer"]),
         ("closed.test", []),
         ("app.closed.test", []),
@@ -62,7 +71,7 @@ async def test_dns_findings(resolver: str, host: str, expected: list[str]) -> No
     records, done = await run_job(dnscheck.run_job, {"host": host}, resolver=resolver)
 
     assert [record["check"] for record in records] == expected
-    assert done.coverage == {"host": host, "checks": ["dangling-cname", "open-zone-transfer"]}
+    assert done.coverage == {"host": host, "checks": ["dangling-cname", "open-zone-transfer", "stale-cname"]}
 
 
 @pytest.mark.parametrize("label", ["blog", "loop", "broken"])

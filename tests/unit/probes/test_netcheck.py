@@ -1,14 +1,14 @@
 """TLS detection and service checks against nginx, Valkey and scripted mail servers."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from runlane.probes import banners, handshakes, netcheck, portprobe
-from runlane.probes.network_checks import TLS_CHECKS
+from runlane.tools.checks import builtin_checks
 from runlane.tools.outcomes import JobReason
 from runlane.tools.records import parse_finding_record
 from tests.support.ports import free_port
@@ -18,7 +18,7 @@ from tests.support.servers.daemons import run_valkey
 from tests.support.servers.nginx import run_nginx
 from tests.support.tcp import serve_tcp
 
-TLS_CHECK_IDS = {check.id for check in TLS_CHECKS}
+TLS_CHECK_IDS = {check.id for check in builtin_checks().values() if check.detector == "tls"}
 WEAK_CIPHERS = "ssl_ciphers DEFAULT:@SECLEVEL=0;"
 Targets = dict[str, dict[str, Any]]
 
@@ -55,8 +55,10 @@ def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Targets]:
         yield targets
 
 
-async def check(**target: Any) -> tuple[dict[str, str | None], Any]:
-    records, done = await run_job(netcheck.run_job, {"host": "app.test", "address": "127.0.0.1", **target})
+async def check(only: Collection[str] = TLS_CHECK_IDS, **target: Any) -> tuple[dict[str, str | None], Any]:
+    records, done = await run_job(
+        netcheck.run_job, {"host": "app.test", "address": "127.0.0.1", **target}, only=[*only]
+    )
     return {finding.check: finding.evidence for finding in map(parse_finding_record, records)}, done
 
 
@@ -78,7 +80,7 @@ async def test_tls_findings(sites: Targets, site: str, expected: set[str]) -> No
 
     assert found.keys() == expected
     assert (done.reason, done.reachable) == (None, True)
-    assert set(done.coverage["checks"]) >= TLS_CHECK_IDS
+    assert set(done.coverage["ruled_out" if site == "plain" else "checks"]) >= TLS_CHECK_IDS
 
 
 async def test_obsolete_versions_are_found_beside_current_ones(sites: Targets) -> None:
@@ -161,7 +163,7 @@ async def test_valkey_without_a_password_is_a_finding(
     monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 0.05)
     port = free_port()
     with run_valkey(tmp_path, ("127.0.0.1", port), "--requirepass", password):
-        found, done = await check(port=port)
+        found, done = await check(["redis-no-auth"], port=port)
 
     assert list(found) == expected
     assert "redis-no-auth" in done.coverage["checks"]

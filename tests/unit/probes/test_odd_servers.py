@@ -12,6 +12,7 @@ import pytest
 
 from runlane.probes import web, webcheck, webcrawl, webprobe
 from runlane.probes.job import EgressDenied, ProbeResult, RunJob
+from runlane.tools.checks import builtin_checks
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
@@ -39,9 +40,9 @@ class Site:
 
     async def scan(self, probe: RunJob, **options: Any) -> tuple[list[Any], ProbeResult]:
         target = {"host": "app.test", "address": "127.0.0.1", "domain": "app.test", "port": self.port}
-        known_urls = [self.origin + path for path in self.known]
+        known_findings = [f"exposed-env {self.origin}{path}" for path in self.known]
         return await run_job(
-            probe, {**target, "tls": self.tls, "known_urls": known_urls, "was_web": True}, **options
+            probe, {**target, "tls": self.tls, "known_findings": known_findings, "was_web": True}, **options
         )
 
     def paths(self, records: list[Any]) -> set[str]:
@@ -96,7 +97,7 @@ async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed:
         _, result = await site.scan(webcheck.run_job)
 
     assert result.complete
-    assert ("exposed-env" in str(result.coverage["checks"])) is is_fixed
+    assert ("'exposed-env'" in str(result.coverage["checks"])) is is_fixed
     assert result.coverage.get("inconclusive") == (None if is_fixed else [f"{site.origin}/old/.env"])
 
 
@@ -107,17 +108,18 @@ async def test_ban_during_the_scan_is_inconclusive() -> None:
     async with serve_http(respond) as server:
         _, result = await Site(server.port).scan(webcheck.run_job)
 
-    assert (result.reason, result.coverage["checks"]) == (
-        "blocked",
-        ["directory-listing", "missing-security-headers"],
-    )
+    covered: Any = result.coverage["checks"]
+    rules = [builtin_checks()[check].http for check in covered]
+    assert result.reason == "blocked"
+    assert {"directory-listing", "missing-security-headers"} <= set(covered)
+    assert {path for rule in rules if rule for path in rule.paths} == {"/"}
 
 
 async def test_reset_connection_is_inconclusive(tmp_path: Path) -> None:
     with serve(tmp_path, "reset_timedout_connection on; location = /.env { return 444; }") as (site, _nginx):
         _, result = await site.scan(webcheck.run_job)
 
-    assert (result.reason, "exposed-env" in str(result.coverage["checks"])) == ("incomplete", False)
+    assert (result.reason, "'exposed-env'" in str(result.coverage["checks"])) == ("incomplete", False)
 
 
 async def test_throttled_request_is_repeated() -> None:

@@ -16,7 +16,7 @@ from runlane.probes import banners, netcheck, portprobe
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied
 from runlane.probes.resolver import DnsLookupError
-from runlane.tools.portlists import DEFAULT_PORTS, MalformedPorts, format_ports, parse_ports
+from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import (
     page,
@@ -46,7 +46,6 @@ async def greeting(text: bytes, host: str = "127.0.0.1") -> AsyncIterator[int]:
         (" 8080, 1-3 ,2", [1, 2, 3, 8080]),
         ([443, "80-81"], [80, 81, 443]),
         ("1-65535", list(range(1, 65_536))),
-        (None, sorted(DEFAULT_PORTS)),
     ],
 )
 def test_port_lists_are_parsed(value: Any, ports: list[int]) -> None:

@@ -1,98 +1,12 @@
-"""The vulnerability checks of `webcheck`. Each `find_*` function returns evidence, or None for no finding."""
+"""Matching of HTTP responses against web checks. Each `find_*` function returns evidence, or None."""
 
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final
 from urllib.parse import unquote
 
 from runlane.probes.responses import WebResponse, resolve_link
-from runlane.tools.records import RecordSeverity
+from runlane.tools.checks.model import HttpRule, format_evidence, search
 from runlane.tools.urls import Url
-
-MAX_EVIDENCE_LENGTH: Final = 500
-
-
-@dataclass(frozen=True, slots=True)
-class Check:
-    """A vulnerability check, with the metadata that all of its findings share."""
-
-    id: str
-    name: str
-    severity: RecordSeverity
-    description: str
-    remediation: str
-    references: tuple[str, ...]
-    cwe: tuple[str, ...]
-
-    def finding(self, url: Url, evidence: str) -> dict[str, object]:
-        """Build the record that reports this vulnerability at `url`."""
-        return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
-
-    def describe(self, evidence: str) -> dict[str, object]:
-        """Build the record that reports this vulnerability, without its location (host, port or URL)."""
-        return {
-            "check": self.id,
-            "name": self.name,
-            "severity": self.severity.value,
-            "description": self.description,
-            "evidence": evidence[:MAX_EVIDENCE_LENGTH],
-            "remediation": self.remediation,
-            "references": list(self.references),
-            "cwe": list(self.cwe),
-        }
-
-
-_ALL: Final = (
-    Check(
-        "exposed-git",
-        "Exposed .git directory",
-        RecordSeverity.HIGH,
-        "The web server exposes a Git repository, which discloses source code and its history.",
-        "Do not deploy the .git directory, or deny access to it in the web server.",
-        ("https://git-scm.com/docs/gitrepository-layout",),
-        ("CWE-527",),
-    ),
-    Check(
-        "exposed-env",
-        "Exposed .env file",
-        RecordSeverity.CRITICAL,
-        "The web server exposes an environment file, which typically contains passwords and API keys.",
-        "Remove the file from the document root and rotate every secret in it.",
-        ("https://12factor.net/config",),
-        ("CWE-538",),
-    ),
-    Check(
-        "directory-listing",
-        "Directory listing",
-        RecordSeverity.MEDIUM,
-        "The web server lists the files of a directory that has no index page.",
-        "Disable automatic directory indexes in the web server.",
-        ("https://httpd.apache.org/docs/current/mod/mod_autoindex.html",),
-        ("CWE-548",),
-    ),
-    Check(
-        "missing-security-headers",
-        "Missing security headers",
-        RecordSeverity.LOW,
-        "The page lacks HTTP headers that protect users from attacks such as clickjacking and XSS.",
-        "Send the missing headers with every HTML page.",
-        ("https://owasp.org/www-project-secure-headers/",),
-        ("CWE-693",),
-    ),
-    Check(
-        "default-login",
-        "Default credentials",
-        RecordSeverity.CRITICAL,
-        "The service accepts a well-known default username and password.",
-        "Change the password and restrict network access to the service.",
-        ("https://owasp.org/www-project-web-security-testing-guide/",),
-        ("CWE-1392",),
-    ),
-)
-
-CHECKS: Final[Mapping[str, Check]] = MappingProxyType({check.id: check for check in _ALL})
 
 _GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
 """A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
@@ -117,20 +31,34 @@ _HEADERS: Final = ("content-security-policy", "x-content-type-options", "x-frame
 _TLS_HEADER: Final = "strict-transport-security"
 
 
-DEFAULT_LOGINS: Final = (("admin", "admin"), ("admin", "password"))
-"""Well-known default credentials. Each pair is tried at most once, to avoid locking accounts."""
-
-
-def requires_basic_auth(response: WebResponse) -> bool:
-    challenge = response.headers.get("www-authenticate", "").lower()
-    return response.status == 401 and challenge.startswith("basic")
-
-
-def find_default_login(response: WebResponse, name: str) -> str | None:
-    """Return evidence if a request with default credentials was accepted, or else None."""
-    if response.status >= 400:
+def find_match(rule: HttpRule, response: WebResponse) -> str | None:
+    """Return evidence if a response meets all conditions of a check's `http` section."""
+    if response.status not in rule.status:
         return None
-    return f"User {name} logged in with a default password (HTTP {response.status})."
+    if rule.detector:
+        return _DETECTORS[rule.detector](response)
+    conditions = [(pattern, response.body) for pattern in rule.match]
+    if rule.match_headers:
+        conditions.append((rule.match_headers, _format_headers(response)))
+    groups: dict[str, bytes] = {}
+    for pattern, data in conditions:
+        if (found := search(pattern, data)) is None:
+            return None
+        groups |= found
+    if search(rule.absent, response.body) is not None:
+        return None
+    return format_evidence(f"The {rule.method} request returned HTTP {response.status} and matched", groups)
+
+
+def shows_product(rule: HttpRule, response: WebResponse | None) -> bool:
+    """Return whether a response's headers, or the start of its body, mention the rule's product."""
+    if response is None or rule.product is None:
+        return False
+    return search(f"(?i){rule.product}", _format_headers(response) + response.body[:65_536]) is not None
+
+
+def _format_headers(response: WebResponse) -> bytes:
+    return "".join(f"{name}: {value}\n" for name, value in response.headers.items()).encode()
 
 
 def find_exposed_git(response: WebResponse) -> str | None:
@@ -207,3 +135,11 @@ def _is_entry(directory: Url, reference: str) -> bool:
     entry = url.path.removeprefix(directory.path).rstrip("/")
     is_inside = url.path.startswith(directory.path) and "/" not in entry
     return is_inside or directory.path.startswith(url.path)
+
+
+_DETECTORS: Final = {
+    "env": find_exposed_env,
+    "git": find_exposed_git,
+    "listing": find_listing,
+    "headers": find_missing_headers,
+}

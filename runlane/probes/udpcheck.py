@@ -1,0 +1,104 @@
+"""Read-only checks of a host's UDP services, each on its usual ports."""
+
+import asyncio
+import socket
+import sys
+from contextlib import suppress
+from typing import Final
+
+from runlane.probes.egress import Egress, target_host
+from runlane.probes.job import Emit, ProbeJob, ProbeResult
+from runlane.probes.stream import serve_stream
+from runlane.tools import TOOLS
+from runlane.tools.checks import select_checks
+from runlane.tools.checks.model import Check, Exchange, format_evidence, render, search
+from runlane.tools.portlists import MAX_PORT, parse_ranges
+
+REPLY_TIMEOUTS_S: Final = (0.5, 1.5)
+"""The wait after each transmission of a request."""
+
+_MAX_DATAGRAM_BYTES: Final = 65_535
+_TFTP_PORT: Final = 69
+
+
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Run the UDP checks on one host.
+
+    A protected UDP service usually stays silent, as does a host that is down. Silence therefore rules a
+    weakness out only if the host answered or refused another request of the job.
+    """
+    host, egress = target_host(job.target), Egress(job.options)
+    address = await egress.resolve_target(job.target)
+    if address is None:
+        return ProbeResult()  # The port scan reports the name as unresolved.
+    ranges = parse_ranges(job.options.values.get("ports") or f"1-{MAX_PORT}")
+    checks = select_checks("udpcheck", job.options.values)
+    answered: set[str] = set()
+    unfinished: set[str] = set()
+    is_reachable = False
+
+    async def run(check: Check, exchange: Exchange, port: int) -> None:
+        nonlocal is_reachable
+        if port in job.options.denied.ports or not any(low <= port <= high for low, high in ranges):
+            unfinished.add(check.id)
+            return
+        requests = [render(exchange.send, {"value": render(value, {})}) for value in check.values]
+        try:
+            reply = await _request(egress, (address, port), requests)
+        except ConnectionRefusedError:
+            is_reachable = True
+            return
+        except TimeoutError:
+            return
+        except OSError:
+            unfinished.add(check.id)
+            return
+        is_reachable = True
+        answered.add(check.id)
+        if (groups := search(exchange.expect, reply)) is not None:
+            evidence = format_evidence(f"The service responded with {len(reply)} bytes", groups)
+            await emit(check.finding(evidence, host=host, port=port, protocol="udp"))
+        elif search(exchange.denied, reply) is None:
+            unfinished.add(check.id)
+
+    async with asyncio.TaskGroup() as group:
+        for check in checks:
+            for port in [job.target.port] if job.target.port else check.ports:
+                if check.udp:
+                    group.create_task(run(check, check.udp, port))
+    if not is_reachable:
+        return ProbeResult()
+    finished = {check.id for check in checks} - unfinished
+    coverage = {"host": host, "checks": sorted(finished & answered), "ruled_out": sorted(finished - answered)}
+    return ProbeResult(reachable=True, coverage=coverage)
+
+
+async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[bytes]) -> bytes:
+    """Send datagrams to a permitted endpoint and return the first response, or raise `OSError`."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    with socket.socket(socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.setblocking(False)
+        # Only a connected socket learns that the port is closed, but TFTP responds from another port.
+        is_connected = endpoint[1] != _TFTP_PORT
+        if is_connected:
+            sock.connect(endpoint)
+        for timeout_s in REPLY_TIMEOUTS_S:
+            for request in requests:
+                await egress.pace()
+                _ = sock.send(request) if is_connected else sock.sendto(request, endpoint)
+            is_readable.clear()
+            loop.add_reader(sock.fileno(), is_readable.set)  # uvloop lacks `sock_recvfrom`.
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(is_readable.wait(), timeout_s)
+            finally:
+                loop.remove_reader(sock.fileno())
+            with suppress(BlockingIOError):
+                reply, sender = sock.recvfrom(_MAX_DATAGRAM_BYTES)
+                if sender[0] == endpoint[0]:
+                    return reply
+    raise TimeoutError
+
+
+if __name__ == "__main__":
+    sys.exit(serve_stream(TOOLS["udpcheck"], run_job))

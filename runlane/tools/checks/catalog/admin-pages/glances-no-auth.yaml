@@ -1,0 +1,11 @@
+id: glances-no-auth
+name: Glances without authentication
+severity: medium
+description: Anyone who reaches the service can see the host's processes and their arguments.
+remediation: Start Glances with --password.
+cwe: [CWE-306]
+ports: [61208]
+http:
+  paths: [/api/4/system, /api/3/system]
+  product: glances
+  match: ['"os_name"', '"hr_name"']

@@ -1,0 +1,10 @@
+id: llm-api-no-auth
+name: llama.cpp server without authentication
+severity: medium
+description: Anyone who reaches the service can run the models.
+remediation: Start the server with an API key.
+cwe: [CWE-306]
+http:
+  paths: [/props]
+  product: llama
+  match: ['"default_generation_settings"']

@@ -1,0 +1,11 @@
+id: munin-no-auth
+name: Munin node without authentication
+severity: medium
+description: Anyone who reaches the service can read the host's metrics.
+remediation: Limit `allow` in munin-node.conf to the Munin server.
+cwe: [CWE-306]
+ports: [4949]
+services: [munin]
+tcp:
+  - expect: '^# (?P<evidence>munin node at \S+)'
+    denied: '^$'

@@ -1,0 +1,11 @@
+id: node-red-no-auth
+name: Node-RED without authentication
+severity: critical
+description: Anyone who reaches the service can deploy flows that run commands.
+remediation: Set `adminAuth` in settings.js.
+cwe: [CWE-306]
+ports: [1880]
+http:
+  paths: [/settings]
+  product: node-red
+  match: ['"httpNodeRoot"']

@@ -1,0 +1,12 @@
+id: prometheus-no-auth
+name: Prometheus without authentication
+severity: medium
+description: Anyone who reaches the service can read all metrics, targets and settings.
+remediation: Add `basic_auth_users` to the file given by --web.config.file.
+cwe: [CWE-306]
+ports: [9090]
+nuclei: [prometheus-flags, prometheus-config]
+http:
+  paths: [/api/v1/status/flags]
+  product: 'prometheus|thanos'
+  match: ['"status":"success"', '"query\.timeout"']

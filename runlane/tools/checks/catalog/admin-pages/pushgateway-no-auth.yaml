@@ -1,0 +1,11 @@
+id: pushgateway-no-auth
+name: Prometheus Pushgateway without authentication
+severity: medium
+description: Anyone who reaches the service can read, forge and delete metrics.
+remediation: Add `basic_auth_users` to the file given by --web.config.file.
+cwe: [CWE-306]
+ports: [9091]
+http:
+  paths: [/api/v1/status]
+  product: pushgateway
+  match: ['"persistence\.file"']

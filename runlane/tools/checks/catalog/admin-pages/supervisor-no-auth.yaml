@@ -1,0 +1,11 @@
+id: supervisor-no-auth
+name: Supervisor without authentication
+severity: high
+description: Anyone who reaches the service can stop and start programs and read their logs.
+remediation: Set `username` and `password` under [inet_http_server].
+cwe: [CWE-306]
+ports: [9001]
+http:
+  paths: [/]
+  product: supervisor
+  match: ['<title>Supervisor Status</title>']

@@ -1,0 +1,12 @@
+id: zabbix-agent-no-auth
+name: Zabbix agent without authentication
+severity: high
+description: Anyone who reaches the service can read the host's metrics and files.
+remediation: Limit `Server` to the Zabbix server, and set `TLSAccept`.
+cwe: [CWE-306]
+ports: [10050]
+services: [zabbix]
+tcp:
+  - send: 'ZBXD\x01\x0d\0\0\0\0\0\0\0agent.version'
+    expect: '^ZBXD\x01.{8}(?P<evidence>\d[\d.]+)'
+    denied: '^$'

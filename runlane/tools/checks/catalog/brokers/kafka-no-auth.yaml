@@ -1,0 +1,14 @@
+id: kafka-no-auth
+name: Kafka without authentication
+severity: high
+description: >-
+  Anyone who reaches the service can query the cluster, and by default read and publish to every topic.
+remediation: Use SASL or client certificates on every listener.
+cwe: [CWE-306]
+ports: [9092]
+services: [kafka]
+# A Metadata request for no topics. A listener with SASL disconnects.
+tcp:
+  - send: '\0\0\0\x0f\0\x03\0\x04RLNE\0\0\0\0\0\0\0'
+    expect: '^\0...RLNE.{4}\0\0'
+    denied: '^$'

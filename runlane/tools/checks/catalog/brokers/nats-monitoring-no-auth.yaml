@@ -1,0 +1,11 @@
+id: nats-monitoring-no-auth
+name: NATS monitoring without authentication
+severity: low
+description: Anyone who reaches the service can see the server's settings, clients and subjects.
+remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
+cwe: [CWE-306]
+ports: [8222]
+http:
+  paths: [/varz]
+  product: nats
+  match: ['"server_id"', '"max_payload"']

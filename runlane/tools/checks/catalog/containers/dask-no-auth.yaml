@@ -1,0 +1,11 @@
+id: dask-no-auth
+name: Dask dashboard without authentication
+severity: medium
+description: Anyone who reaches the service can see the workers, tasks and logs.
+remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
+cwe: [CWE-306]
+ports: [8787]
+http:
+  paths: [/json/identity.json]
+  product: dask
+  match: ['"type":\s*"Scheduler"']

@@ -1,0 +1,11 @@
+id: flink-no-auth
+name: Apache Flink without authentication
+severity: critical
+description: Anyone who reaches the service can upload and run programs.
+remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
+cwe: [CWE-306]
+ports: [8081]
+http:
+  paths: [/overview]
+  product: flink
+  match: ['"flink-version"']

@@ -1,0 +1,13 @@
+id: cassandra-no-auth
+name: Cassandra or ScyllaDB without authentication
+severity: high
+description: Anyone who reaches the service can read and change every keyspace.
+remediation: 'Set `authenticator: PasswordAuthenticator`.'
+cwe: [CWE-306]
+ports: [9042]
+services: [cassandra]
+# STARTUP, which is answered by READY or AUTHENTICATE.
+tcp:
+  - send: '\x04\0\0\0\x01\0\0\0\x16\0\x01\0\x0bCQL_VERSION\0\x053.0.0'
+    expect: '^\x84...\x02'
+    denied: '^\x84...\x03'

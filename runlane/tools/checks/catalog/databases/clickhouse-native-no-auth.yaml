@@ -1,0 +1,14 @@
+id: clickhouse-native-no-auth
+name: ClickHouse native protocol without authentication
+severity: high
+description: Anyone who reaches the service can query the databases as the default user.
+remediation: Give the user `default` a password, or limit its networks, in users.xml.
+cwe: [CWE-306]
+ports: [9000]
+services: [clickhouse]
+nuclei: [clickhouse-unauth]
+# A Hello packet with an empty password.
+tcp:
+  - send: '\0\x07runlane\x01\x01\xb1\xa8\x03\0\x07default\0'
+    expect: '^\0\nClickHouse'
+    denied: '^\x02(\x04\x02|[\xc0-\xc3]\0)\0\0'

@@ -1,0 +1,11 @@
+id: clickhouse-no-auth
+name: ClickHouse without authentication
+severity: high
+description: Anyone who reaches the service can query the databases as the default user.
+remediation: Give the user `default` a password, or limit its networks, in users.xml.
+cwe: [CWE-306]
+ports: [8123]
+http:
+  paths: ['/?query=SHOW%20DATABASES%20FORMAT%20JSONEachRow']
+  product: clickhouse
+  match: ['(?m)^\{"name":"system"\}$']

@@ -1,0 +1,13 @@
+id: couchdb-no-auth
+name: CouchDB without authentication
+severity: high
+description: Anyone who reaches the service can list the databases, and read those that have no members.
+remediation: Create an administrator and set `require_valid_user = true`.
+cwe: [CWE-306]
+ports: [5984]
+nmap: [couchdb-databases]
+http:
+  paths: [/_all_dbs]
+  product: couchdb
+  match_headers: 'server: CouchDB'
+  match: ['^\[']

@@ -1,0 +1,12 @@
+id: database-console-no-auth
+name: Database web console without authentication
+severity: high
+description: Anyone who reaches the service can browse and change the connected database.
+remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
+cwe: [CWE-306]
+http:
+  paths: [/]
+  product: 'mongo|redis|rethinkdb|pgweb|sqlite'
+  absent: 'type="password"'
+  match:
+    - '<title>[^<]*(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration|pgweb|SQLite Web|phpRedisAdmin)'

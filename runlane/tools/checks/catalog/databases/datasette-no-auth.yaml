@@ -1,0 +1,11 @@
+id: datasette-no-auth
+name: Datasette without authentication
+severity: medium
+description: Anyone who reaches the service can query the published databases.
+remediation: Add an `allow` block and an authentication plugin.
+cwe: [CWE-306]
+ports: [8001]
+http:
+  paths: [/-/databases.json]
+  product: datasette
+  match: ['"is_mutable"']

@@ -1,0 +1,14 @@
+id: etcd-no-auth
+name: etcd without authentication
+severity: high
+description: >-
+  Anyone who reaches the service can read and change every key, including the secrets of a cluster.
+remediation: Require client certificates with --client-cert-auth, or run `etcdctl auth enable`.
+cwe: [CWE-306]
+ports: [2379, 4001]
+http:
+  paths: [/v3/kv/range]
+  product: etcd
+  method: POST
+  body: '{"key":"AA==","count_only":true}'
+  match: ['"cluster_id"', '"revision"']

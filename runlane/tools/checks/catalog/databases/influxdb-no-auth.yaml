@@ -1,0 +1,12 @@
+id: influxdb-no-auth
+name: InfluxDB without authentication
+severity: high
+description: Anyone who reaches the service can read and delete all time series.
+remediation: Create an administrator and set `auth-enabled = true`.
+cwe: [CWE-306]
+ports: [8086, 8181]
+http:
+  paths: ['/query?q=SHOW%20DATABASES']
+  product: influxdb
+  match_headers: 'x-influxdb-build|content-type: application/json'
+  match: ['"name":\s*"databases"']

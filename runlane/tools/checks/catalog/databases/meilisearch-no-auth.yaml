@@ -1,0 +1,11 @@
+id: meilisearch-no-auth
+name: Meilisearch without authentication
+severity: high
+description: Anyone who reaches the service can read and change every index.
+remediation: Start Meilisearch with --master-key.
+cwe: [CWE-306]
+ports: [7700]
+http:
+  paths: [/stats]
+  product: meilisearch
+  match: ['"databaseSize"', '"indexes"']

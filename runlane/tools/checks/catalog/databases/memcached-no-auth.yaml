@@ -1,0 +1,14 @@
+id: memcached-no-auth
+name: memcached without authentication
+severity: high
+description: Anyone who reaches the service can read and replace cached data, such as sessions.
+remediation: Bind memcached to a private interface with -l, and require a login with -S or -Y.
+cwe: [CWE-306]
+ports: [11211]
+services: [memcached]
+nmap: [memcached-info]
+nuclei: [memcached-stats]
+tcp:
+  - send: 'stats\r\n'
+    expect: 'STAT (?P<evidence>version \S+)'
+    denied: '^CLIENT_ERROR|^\x81|^$'

@@ -1,0 +1,21 @@
+id: mysql-no-auth
+name: MySQL or MariaDB without authentication
+severity: critical
+description: Anyone who reaches the service can log in as root with an empty password.
+remediation: Set a password for every root account, and remove anonymous accounts.
+cwe: [CWE-306]
+ports: [3306, 3307]
+services: [mysql]
+nmap: [mysql-empty-password]
+nuclei: [mysql-empty-password]
+# A login with an empty password, which is repeated if the server switches to another authentication plugin.
+tcp:
+  - expect: '^.\0\0\0\n(?P<evidence>\d[ -~]+)\0'
+    denied: '^..\0.\xff[\x15\x6a\xa2\xe3\x57\x2e\x37][\x04\x06\x0c\x10]'
+  - send: '<\0\0\x01\x01\x82\x08\0\0\0\0\x01!\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0root\0\0mysql_native_password\0'
+    expect: '^..\0\x02(\0|(?P<switch>\xfe))'
+    denied: '^..\0.\xff[\x15\x6a\xa2\xe3\x57\x2e\x37][\x04\x06\x0c\x10]'
+  - when: switch
+    send: '\0\0\0\x03'
+    expect: '^..\0\x04\0'
+    denied: '^..\0.\xff[\x15\x6a\xa2\xe3\x57\x2e\x37][\x04\x06\x0c\x10]|^..\0\x04\x01'

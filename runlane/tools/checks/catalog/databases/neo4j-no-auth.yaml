@@ -1,0 +1,15 @@
+id: neo4j-no-auth
+name: Neo4j without authentication
+severity: high
+description: Anyone who reaches the service can read and change the graph.
+remediation: Set `dbms.security.auth_enabled=true`.
+cwe: [CWE-306]
+ports: [7474]
+http:
+  paths: [/db/neo4j/tx/commit]
+  product: neo4j
+  method: POST
+  headers:
+    Content-Type: application/json
+  body: '{"statements":[]}'
+  match: ['"results":\s*\[\s*\]', '"errors":\s*\[\s*\]']

@@ -1,0 +1,15 @@
+id: postgresql-no-auth
+name: PostgreSQL without authentication
+severity: critical
+description: >-
+  Anyone who reaches the service can log in as the superuser postgres, read all data and run programs.
+remediation: Replace `trust` with `scram-sha-256` in pg_hba.conf.
+cwe: [CWE-306]
+ports: [5432, 5433, 6432]
+services: [postgresql]
+nuclei: [pgsql-empty-password]
+# A startup message. The server answers AuthenticationOk if it needs no password.
+tcp:
+  - send: '\0\0\0)\0\x03\0\0user\0postgres\0database\0postgres\0\0'
+    expect: '^R\0\0\0\x08\0\0\0\0'
+    denied: '^R\0\0..\0\0\0[^\0]|^E.*\0C(28|08P01|3D000)'

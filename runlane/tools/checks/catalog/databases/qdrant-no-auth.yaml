@@ -1,0 +1,11 @@
+id: qdrant-no-auth
+name: Qdrant without authentication
+severity: high
+description: Anyone who reaches the service can read and change every collection.
+remediation: Set `service.api_key`.
+cwe: [CWE-306]
+ports: [6333]
+http:
+  paths: [/collections]
+  product: qdrant
+  match: ['"result":\{"collections":']

@@ -1,0 +1,13 @@
+id: rethinkdb-no-auth
+name: RethinkDB without authentication
+severity: high
+description: Anyone who reaches the service can use the database as admin.
+remediation: Set a password for the user admin.
+cwe: [CWE-306]
+ports: [28015]
+services: [rethinkdb]
+# The V0_4 handshake with an empty key.
+tcp:
+  - send: ' -\x0c@\0\0\0\0\xc7pi~'
+    expect: '^SUCCESS\0'
+    denied: '^ERROR: Incorrect auth'

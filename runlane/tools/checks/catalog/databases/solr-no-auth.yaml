@@ -1,0 +1,11 @@
+id: solr-no-auth
+name: Apache Solr without authentication
+severity: high
+description: Anyone who reaches the service can read and reconfigure every core.
+remediation: Enable an authentication plugin in security.json.
+cwe: [CWE-306]
+ports: [8983]
+http:
+  paths: ['/solr/admin/cores?wt=json']
+  product: solr
+  match: ['"responseHeader"', '"initFailures"']

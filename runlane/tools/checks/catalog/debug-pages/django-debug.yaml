@@ -1,0 +1,12 @@
+id: django-debug
+name: Django debug mode
+severity: medium
+description: Error pages show routes, source code and settings.
+remediation: Set `DEBUG = False`.
+cwe: [CWE-489]
+ports: [8000]
+nuclei: [django-debug-detect]
+http:
+  paths: [/runlane-not-found]
+  status: [400, 404, 500]
+  match: ['<code>DEBUG = True</code>']

@@ -1,0 +1,9 @@
+id: go-expvar
+name: Go debug variables
+severity: low
+description: The page shows the program's command line and counters.
+remediation: Allow the page only from loopback, or remove it.
+cwe: [CWE-200]
+http:
+  paths: [/debug/vars]
+  match: ['"cmdline":', '"memstats":']

@@ -1,0 +1,10 @@
+id: jolokia-no-auth
+name: Jolokia without authentication
+severity: high
+description: Anyone can read and invoke the management beans of the Java process.
+remediation: Require a login for the agent.
+cwe: [CWE-306]
+ports: [8778]
+http:
+  paths: [/jolokia/version, /actuator/jolokia/version]
+  match: ['"agent"', '"protocol"']

@@ -1,0 +1,11 @@
+id: rails-debug
+name: Rails or Sinatra development mode
+severity: medium
+description: Error pages show routes and source code.
+remediation: Run the application in the production environment.
+cwe: [CWE-489]
+ports: [3000, 4567]
+http:
+  paths: [/runlane-not-found]
+  status: [403, 404, 500]
+  match: ['Action Controller: Exception caught|/__sinatra__/']

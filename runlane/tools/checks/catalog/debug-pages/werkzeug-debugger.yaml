@@ -1,0 +1,11 @@
+id: werkzeug-debugger
+name: Werkzeug (Flask) debugger
+severity: high
+description: The debugger shows source code, and runs any code for a visitor who has or derives its PIN.
+remediation: Turn off debug mode.
+cwe: [CWE-489]
+ports: [5000]
+nuclei: [werkzeug-debugger-detect]
+http:
+  paths: ['/?__debugger__=yes&cmd=resource&f=debugger.js']
+  match: ['\bEVALEX\b']

@@ -1,0 +1,14 @@
+id: activemq-default-login
+name: ActiveMQ console default login
+severity: critical
+description: ActiveMQ console accepts the password from its default configuration or its documentation.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [8161]
+nuclei: [activemq-default-login]
+default_login: true
+values: ['admin:admin']
+http:
+  paths: [/admin/]
+  product: activemq
+  match: ['ActiveMQ Console']

@@ -1,0 +1,17 @@
+id: amqp-default-login
+name: RabbitMQ (AMQP) default login
+severity: critical
+description: The broker accepts the user guest with its default password.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [5671, 5672]
+services: [amqp]
+default_login: true
+# Connection.StartOk, which is answered by Connection.Tune after a successful login.
+tcp:
+  - send: 'AMQP\0\0\x09\x01'
+    expect: '^\x01\0\0.{4}\0\x0a\0\x0a.*\xce$'
+    denied: '^AMQP.\x01'
+  - send: '\x01\0\0\0\0\0U\0\x0a\0\x0b\0\0\01\x0ccapabilitiesF\0\0\0\x1f\x1cauthentication_failure_closet\x01\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US\xce'
+    expect: '^\x01\0\0.{4}\0\x0a\0\x1e'
+    denied: ACCESS_REFUSED

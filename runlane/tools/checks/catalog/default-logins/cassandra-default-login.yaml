@@ -1,0 +1,16 @@
+id: cassandra-default-login
+name: Cassandra default login
+severity: critical
+description: The database accepts the superuser cassandra with its default password.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [9042]
+services: [cassandra]
+default_login: true
+tcp:
+  - send: '\x04\0\0\0\x01\0\0\0\x16\0\x01\0\x0bCQL_VERSION\0\x053.0.0'
+    expect: '^\x84...\x03'
+    denied: '^\x84...\x02'
+  - send: '\x04\0\0\0\x0f\0\0\0\x18\0\0\0\x14\0cassandra\0cassandra'
+    expect: '^\x84...\x10'
+    denied: '^\x84...\0'

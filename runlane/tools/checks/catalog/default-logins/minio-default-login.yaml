@@ -1,0 +1,19 @@
+id: minio-default-login
+name: MinIO console default login
+severity: critical
+description: MinIO console accepts the password from its default configuration or its documentation.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [9001]
+nuclei: [minio-default-login]
+default_login: true
+values: [minioadmin]
+http:
+  paths: [/api/v1/login]
+  product: 'minio console'
+  method: POST
+  headers:
+    Content-Type: application/json
+  body: '{"accessKey":"minioadmin","secretKey":"{{value}}"}'
+  status: [204]
+  match: ['^$']

@@ -1,0 +1,13 @@
+id: sonarqube-default-login
+name: SonarQube default login
+severity: critical
+description: SonarQube accepts the password from its default configuration or its documentation.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [9000]
+default_login: true
+values: ['admin:admin']
+http:
+  paths: [/api/system/health]
+  product: sonarqube
+  match: ['"health"']

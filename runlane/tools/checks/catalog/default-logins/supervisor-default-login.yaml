@@ -1,0 +1,13 @@
+id: supervisor-default-login
+name: Supervisor default login
+severity: critical
+description: Supervisor accepts the password from its default configuration or its documentation.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [9001]
+default_login: true
+values: ['user:123']
+http:
+  paths: [/]
+  product: 'server: Medusa'
+  match: ['Supervisor Status']

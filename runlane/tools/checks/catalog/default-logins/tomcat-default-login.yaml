@@ -1,0 +1,14 @@
+id: tomcat-default-login
+name: Tomcat Manager default login
+severity: critical
+description: Tomcat Manager accepts the password from its default configuration or its documentation.
+remediation: Change the password, or delete the account.
+cwe: [CWE-1392]
+ports: [8080, 8443]
+nuclei: [tomcat-default-login]
+default_login: true
+values: ['tomcat:tomcat', 'tomcat:s3cret', 'admin:admin', 'admin:tomcat']
+http:
+  paths: [/manager/html]
+  product: tomcat
+  match: ['Tomcat Web Application Manager']

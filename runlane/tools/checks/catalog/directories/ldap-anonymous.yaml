@@ -1,0 +1,11 @@
+id: ldap-anonymous
+name: LDAP directory readable without authentication
+severity: high
+description: Anyone who reaches the service can read directory entries, such as users and groups.
+remediation: Deny anonymous searches. In OpenLDAP, set `require authc`.
+cwe: [CWE-306]
+ports: [389, 636, 1389, 3268]
+services: [ldap]
+nmap: [ldap-search]
+nuclei: [ldap-anonymous-login]
+detector: ldap

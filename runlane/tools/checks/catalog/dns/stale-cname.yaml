@@ -1,0 +1,9 @@
+id: stale-cname
+name: CNAME record without a target
+severity: low
+description: >-
+  The name is an alias of a missing name in an existing domain. Only that domain's owner is known to be able
+  to create it.
+remediation: Delete the CNAME record if it is no longer used.
+cwe: [CWE-672]
+detector: dns

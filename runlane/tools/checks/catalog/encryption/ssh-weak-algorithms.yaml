@@ -1,0 +1,12 @@
+id: ssh-weak-algorithms
+name: Weak SSH algorithms
+severity: medium
+description: >-
+  The server offers a 1024-bit or SHA-1 group exchange, DSA keys, CBC or RC4 ciphers, or MD5 or truncated
+  MACs.
+remediation: Remove the weak entries from KexAlgorithms, HostKeyAlgorithms, Ciphers and MACs.
+cwe: [CWE-327]
+ports: [22, 2222]
+services: [ssh]
+nuclei: [ssh-weak-algo-supported, ssh-cbc-mode-ciphers, ssh-weakkey-exchange-algo]
+detector: ssh

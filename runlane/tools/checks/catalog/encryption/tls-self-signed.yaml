@@ -1,0 +1,9 @@
+id: tls-self-signed
+name: Self-signed TLS certificate
+severity: low
+description: The certificate is self-signed, so clients cannot distinguish the service from an impostor.
+remediation: Install a certificate issued by a certificate authority that the clients trust.
+cwe: [CWE-295]
+references: ['https://www.rfc-editor.org/rfc/rfc5280#section-3.2']
+nuclei: [self-signed-ssl]
+detector: tls

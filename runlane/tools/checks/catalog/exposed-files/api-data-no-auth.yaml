@@ -1,0 +1,10 @@
+id: api-data-no-auth
+name: API returns user records without authentication
+severity: medium
+description: >-
+  A JSON API hands out user records with email addresses or passwords. The product is not verified.
+remediation: Require a login for the API.
+cwe: [CWE-306]
+http:
+  paths: [/users, /api/users, /api/v1/users]
+  match: ['(?i)^\s*(\{[^\[]{0,200})?\[\s*\{.*"(?P<evidence>email|password\w*)":\s*"[^"]']

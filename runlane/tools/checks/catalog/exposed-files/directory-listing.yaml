@@ -1,0 +1,13 @@
+id: directory-listing
+name: Directory listing
+severity: medium
+description: The web server lists the files of a directory that has no index page.
+remediation: Disable automatic directory indexes in the web server.
+cwe: [CWE-548]
+references: ['https://httpd.apache.org/docs/current/mod/mod_autoindex.html']
+nmap: [http-ls]
+nuclei: [dir-listing]
+http:
+  paths: [/]
+  scope: directories
+  detector: listing

@@ -1,0 +1,11 @@
+id: exposed-hg
+name: Exposed .hg directory
+severity: high
+description: The web server hands out a Mercurial repository, which discloses source code and its history.
+remediation: Deploy with `hg archive`, or deny access to .hg.
+cwe: [CWE-527]
+nuclei: [exposed-hg]
+http:
+  paths: [/.hg/requires]
+  scope: directories
+  match: ['(?m)^(revlogv1|share-safe)$']

@@ -1,0 +1,25 @@
+id: exposed-php-source
+name: Exposed PHP source or backup
+severity: high
+description: The web server hands out PHP code as text, which often contains database passwords.
+remediation: Remove the file from the document root and rotate every secret in it.
+cwe: [CWE-530]
+nmap: [http-config-backup]
+http:
+  paths:
+    - /config.php.bak
+    - /config.php.old
+    - /config.php~
+    - /config.php.save
+    - /.config.php.swp
+    - /config.inc
+    - /wp-config.php.bak
+    - /wp-config.php.old
+    - /wp-config.php~
+    - /wp-config.php.save
+    - /.wp-config.php.swp
+    - /configuration.php.bak
+    - /index.php.bak
+    - /config.php
+    - /wp-config.php
+  match: ['^(\xef\xbb\xbf)?\s*<\?php|^b0VIM ']

@@ -1,0 +1,9 @@
+id: exposed-terraform-state
+name: Exposed Terraform state
+severity: high
+description: The web server hands out a description of the infrastructure, including its secrets.
+remediation: Remove the file from the document root and rotate every secret in it.
+cwe: [CWE-538]
+http:
+  paths: [/terraform.tfstate]
+  match: ['"terraform_version"']

@@ -1,0 +1,10 @@
+id: token-in-page
+name: Secret token in a page or script
+severity: high
+description: A public page or script contains a token for GitHub, GitLab, Slack, Stripe or an AI provider.
+remediation: Revoke the secret, and keep its replacement on the server.
+cwe: [CWE-798]
+http:
+  scope: pages
+  match:
+    - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-)[\w-]{19}[^xX\W]'

@@ -1,0 +1,11 @@
+id: aria2-no-auth
+name: aria2 RPC without authentication
+severity: high
+description: Anyone who reaches the service can download files to any writable path.
+remediation: Start aria2 with --rpc-secret.
+cwe: [CWE-306]
+ports: [6800]
+http:
+  paths: ['/jsonrpc?method=aria2.getVersion&id=1']
+  product: aria2
+  match: ['"enabledFeatures"']

@@ -1,0 +1,14 @@
+id: dlna-no-auth
+name: DLNA media server without authentication
+severity: medium
+description: Anyone who reaches the service can browse and download the shared media.
+remediation: >-
+  The protocol has no authentication. Bind the service to loopback, or admit only its clients in a firewall.
+cwe: [CWE-306]
+ports: [8200]
+http:
+  paths: [/rootDesc.xml]
+  product: dlna
+  headers:
+    Host: '{{address}}'
+  match: ['device:MediaServer']

@@ -1,0 +1,11 @@
+id: file-browser-no-auth
+name: Web file browser without authentication
+severity: medium
+description: Anyone who reaches the service can list and download the files.
+remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
+cwe: [CWE-306]
+http:
+  paths: [/]
+  product: 'seaweed|miniserve|dufs|caddy|copyparty'
+  absent: 'type="password"'
+  match: ['(?P<evidence>SeaweedFS Filer|>miniserve<|__dufs_v|Served with <a[^>]*>Caddy|copyparty)']

@@ -1,0 +1,13 @@
+id: iscsi-discovery-no-auth
+name: iSCSI discovery without authentication
+severity: low
+description: Anyone who reaches the service can log in to list the storage targets.
+remediation: Require CHAP for discovery and for each target.
+cwe: [CWE-306]
+ports: [3260]
+services: [iscsi]
+# A Login Request that offers no authentication method.
+tcp:
+  - send: 'C\x81\0\0\0\0\0P\x80\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0InitiatorName=iqn.2026-01.invalid.runlane\0SessionType=Discovery\0AuthMethod=None\0'
+    expect: '^\x23.\0\0.{32}\0\0'
+    denied: '^\x23.\0\0.{32}\x02'

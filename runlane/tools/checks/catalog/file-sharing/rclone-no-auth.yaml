@@ -1,0 +1,12 @@
+id: rclone-no-auth
+name: rclone remote control without authentication
+severity: critical
+description: Anyone who reaches the service can read the storage credentials and run commands.
+remediation: Remove --rc-no-auth, and set --rc-user and --rc-pass.
+cwe: [CWE-306]
+ports: [5572]
+http:
+  paths: ['/rc/noopauth?runlane=1']
+  product: rclone
+  method: POST
+  match: ['^\{\s*"runlane": "1"\s*\}']

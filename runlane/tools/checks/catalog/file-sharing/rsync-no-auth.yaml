@@ -1,0 +1,9 @@
+id: rsync-no-auth
+name: rsync module without authentication
+severity: high
+description: Anyone who reaches the service can download the module's files.
+remediation: Set `auth users` and `secrets file`, or `hosts allow`, for every module.
+cwe: [CWE-306]
+ports: [873]
+services: [rsync]
+detector: rsync

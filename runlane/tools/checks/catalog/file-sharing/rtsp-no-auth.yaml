@@ -1,0 +1,13 @@
+id: rtsp-no-auth
+name: RTSP stream without authentication
+severity: high
+description: Anyone who reaches the service can watch the camera or stream.
+remediation: Require a login for playback.
+cwe: [CWE-306]
+ports: [554, 8554]
+services: [rtsp]
+values: ['', live, stream, cam]
+tcp:
+  - send: 'DESCRIBE rtsp://localhost/{{value}} RTSP/1.0\r\nCSeq: 1\r\n\r\n'
+    expect: '^RTSP/1\.0 200.*\nm='
+    denied: '^RTSP/1\.0 4'

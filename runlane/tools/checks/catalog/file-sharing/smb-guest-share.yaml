@@ -1,0 +1,9 @@
+id: smb-guest-share
+name: SMB share open to guests
+severity: high
+description: Anyone who reaches the service can list the share's files.
+remediation: Disable guest access. In Samba, set `guest ok = no` and `map to guest = never`.
+cwe: [CWE-306]
+ports: [139, 445]
+services: [microsoft-ds]
+detector: smb

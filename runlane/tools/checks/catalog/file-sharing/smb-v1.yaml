@@ -1,0 +1,14 @@
+id: smb-v1
+name: SMB 1 enabled
+severity: medium
+description: >-
+  The server accepts SMB 1, which lacks protection against tampering and has widely exploited flaws.
+remediation: Require SMB 2 or later.
+cwe: [CWE-327]
+ports: [139, 445]
+services: [microsoft-ds]
+# NEGOTIATE with only the SMB 1 dialect.
+tcp:
+  - send: '\0\0\0/\xffSMBr\0\0\0\0\x18\x01\xc8\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x0c\0\x02NT LM 0.12\0'
+    expect: '^.{4}\xffSMBr\0{4}.{23}\x11\0\0'
+    denied: '^.{4}\xffSMBr.{30}|^$'

@@ -1,0 +1,14 @@
+id: svnserve-no-auth
+name: Subversion repository without authentication
+severity: high
+description: Anyone who reaches the service can read the source code and its history.
+remediation: Set `anon-access = none` in svnserve.conf.
+cwe: [CWE-306]
+ports: [3690]
+services: [svn]
+values: ['16:svn://localhost/', '20:svn://localhost/repo', '19:svn://localhost/svn']
+tcp:
+  - expect: '^\( success \( \d'
+  - send: '( 2 ( edit-pipeline ) {{value}} ) '
+    expect: ANONYMOUS
+    denied: '^\( failure|CRAM-MD5 \)'

@@ -1,0 +1,12 @@
+id: syncthing-no-auth
+name: Syncthing without authentication
+severity: high
+description: Anyone who reaches the service can share any of the host's folders with another device.
+remediation: Set a user and password for the GUI.
+cwe: [CWE-306]
+ports: [8384]
+http:
+  paths: [/meta.js]
+  product: syncthing
+  absent: '"authenticated":false'
+  match: ['var metadata = \{.*"deviceID"']

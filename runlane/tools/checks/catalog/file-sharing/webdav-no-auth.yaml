@@ -1,0 +1,13 @@
+id: webdav-no-auth
+name: WebDAV without authentication
+severity: high
+description: Anyone can list the shared files, and may be able to change them.
+remediation: Require a login for all WebDAV methods.
+cwe: [CWE-306]
+http:
+  paths: [/, /webdav/, /dav/]
+  method: PROPFIND
+  headers:
+    Depth: '0'
+  status: [207]
+  match: ['(?i)<(\w+:)?multistatus', '(?i)getlastmodified']

@@ -1,0 +1,15 @@
+id: http-open-proxy
+name: Open HTTP proxy
+severity: high
+description: >-
+  The proxy forwards requests without authentication, which can open a way into internal networks.
+remediation: Require a login, or admit only known clients.
+cwe: [CWE-441]
+ports: [3128, 8118, 8888]
+services: [http]
+nmap: [http-open-proxy]
+# The name cannot exist, so no third party is contacted. Only an open proxy tries to resolve it.
+tcp:
+  - send: 'GET http://runlane.invalid/ HTTP/1.0\r\nHost: runlane.invalid\r\n\r\n'
+    expect: '(?i)^HTTP/1\.. (404|5\d\d).*(?P<evidence>ERR_DNS_FAIL|Unable to connect.*tinyproxy|No such domain|Host Not Found|Cannot find server|(lookup|resolve)[^\n]{0,40}runlane\.invalid|Name or service not known)'
+    denied: '(?i)^HTTP/1\.. ([23]|40[^48]|4[1-9]|404 Not Found)|</html>'

@@ -1,0 +1,22 @@
+id: smtp-open-relay
+name: Open mail relay
+severity: high
+description: The server accepts mail from and to foreign domains without a login.
+remediation: Relay only for authenticated users and known networks.
+cwe: [CWE-441]
+ports: [25, 465, 587, 2525]
+services: [smtp]
+nmap: [smtp-open-relay]
+# The dialogue ends before DATA, so no mail is sent.
+tcp:
+  - expect: '(?m)^220 .*\n'
+    denied: '(?m)^5\d\d '
+  - send: 'HELO runlane.example.com\r\n'
+    expect: '(?m)^250 .*\n'
+    denied: '(?m)^5\d\d '
+  - send: 'MAIL FROM:<runlane@example.com>\r\n'
+    expect: '(?m)^250 .*\n'
+    denied: '(?m)^5\d\d '
+  - send: 'RCPT TO:<runlane@example.net>\r\n'
+    expect: '(?m)^(?P<evidence>25[01] [ -~]*)'
+    denied: '(?m)^(5\d\d|454) '

@@ -1,0 +1,17 @@
+id: smtp-user-enumeration
+name: SMTP server confirms user names
+severity: low
+description: The VRFY command tells anyone which accounts exist.
+remediation: Disable VRFY.
+cwe: [CWE-204]
+ports: [25]
+services: [smtp]
+tcp:
+  - expect: '(?m)^220 .*\n'
+    denied: '(?m)^5\d\d '
+  - send: 'VRFY runlane-no-such-user\r\n'
+    expect: '(?m)^55[01] .*\n'
+    denied: '(?m)^\d{3} .*\n'
+  - send: 'VRFY root\r\n'
+    expect: '(?m)^25\d '
+    denied: '(?m)^\d{3} '

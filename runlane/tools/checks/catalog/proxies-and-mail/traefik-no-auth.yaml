@@ -1,0 +1,12 @@
+id: traefik-no-auth
+name: Traefik API without authentication
+severity: medium
+description: Anyone who reaches the service can see all routes and backends.
+remediation: Turn off `api.insecure`, and protect the dashboard with a middleware.
+cwe: [CWE-306]
+ports: [8080]
+nuclei: [traefik-dashboard]
+http:
+  paths: [/api/overview]
+  product: traefik
+  match: ['"routers"', '"middlewares"']

@@ -1,0 +1,11 @@
+id: varnish-no-auth
+name: Varnish management port without authentication
+severity: critical
+description: Anyone who reaches the service can load any configuration, which can run code.
+remediation: Start varnishd with a secret file (-S).
+cwe: [CWE-306]
+ports: [6082]
+services: [varnish-cli]
+tcp:
+  - expect: '^200 \d+ .*Varnish'
+    denied: '^107 \d+'

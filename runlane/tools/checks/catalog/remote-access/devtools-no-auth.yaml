@@ -1,0 +1,13 @@
+id: devtools-no-auth
+name: Node.js or Chrome debugger without authentication
+severity: critical
+description: Anyone who reaches the service can run code in the debugged process.
+remediation: Remove --inspect or --remote-debugging-port, or bind it to loopback.
+cwe: [CWE-306]
+ports: [9222, 9229]
+http:
+  paths: [/json/version]
+  product: 'headless|devtools'
+  headers:
+    Host: localhost
+  match: ['"Protocol-Version"', '"Browser"']

@@ -1,0 +1,15 @@
+id: jdwp-no-auth
+name: Java debugger (JDWP) without authentication
+severity: critical
+description: Anyone who reaches the service can run code in the Java process.
+remediation: Remove the jdwp agent, or bind it to loopback.
+cwe: [CWE-306]
+ports: [5005, 8787]
+services: [jdwp]
+nmap: [jdwp-version]
+# The handshake, then the Version command.
+tcp:
+  - send: JDWP-Handshake
+    expect: '^JDWP-Handshake'
+  - send: '\0\0\0\x0b\0\0\0\x01\0\x01\x01'
+    expect: '\0\0\0\x01\x80\0\0'

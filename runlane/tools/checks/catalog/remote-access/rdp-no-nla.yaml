@@ -1,0 +1,13 @@
+id: rdp-no-nla
+name: RDP without Network Level Authentication
+severity: low
+description: The server shows its login screen to clients that have not authenticated.
+remediation: Require Network Level Authentication, or allow RDP only through a VPN.
+cwe: [CWE-287]
+ports: [3389]
+services: [ms-wbt-server]
+# A connection request that offers only TLS.
+tcp:
+  - send: '\x03\0\0\x13\x0e\xe0\0\0\0\0\0\x01\0\x08\0\x01\0\0\0'
+    expect: '^\x03\0\0(\x0b.\xd0|\x13.\xd0.{5}\x02)'
+    denied: '^\x03\0\0\x13.\xd0.{5}\x03'

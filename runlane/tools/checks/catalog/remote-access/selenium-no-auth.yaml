@@ -1,0 +1,11 @@
+id: selenium-no-auth
+name: Selenium Grid without authentication
+severity: high
+description: Anyone who reaches the service can start browsers inside the network, with any arguments.
+remediation: Start the grid with --username and --password.
+cwe: [CWE-306]
+ports: [4444]
+http:
+  paths: [/status]
+  product: selenium
+  match: ['"message":\s*"Selenium Grid']

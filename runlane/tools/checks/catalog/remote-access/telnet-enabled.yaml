@@ -1,0 +1,10 @@
+id: telnet-enabled
+name: Telnet service
+severity: medium
+description: Telnet sends passwords and sessions without encryption.
+remediation: Disable Telnet and use SSH.
+cwe: [CWE-319]
+ports: [23, 2323]
+services: [telnet]
+tcp:
+  - expect: '^\xff[\xfb-\xfe]|(?i)(login|username): ?\s*$'

@@ -1,0 +1,13 @@
+id: dns-open-resolver
+name: Open DNS resolver
+severity: medium
+description: The server offers recursion to the scanner. It can amplify denial-of-service attacks.
+remediation: Allow recursion only for the network's own clients.
+cwe: [CWE-406]
+ports: [53]
+nmap: [dns-recursion]
+# A query for a reserved name. The pattern needs the flag "recursion available" without a refusal.
+udp:
+  send: 'RL\x01\0\0\x01\0\0\0\0\0\0\x011\x012\x010\x03192\x07in-addr\x04arpa\0\0\x0c\0\x01'
+  expect: '^RL[\x80-\x87][\x80\x82\x83\xa0\xa3]'
+  denied: '^RL[\x80-\x87]'

@@ -1,0 +1,11 @@
+id: ipmi-exposed
+name: IPMI controller
+severity: medium
+description: IPMI 2.0 gives password hashes to anyone who asks, and controls the hardware.
+remediation: Move the controller to a separate management network.
+cwe: [CWE-668]
+ports: [623]
+# Get Channel Authentication Capabilities.
+udp:
+  send: '\x06\0\xff\x07\0\0\0\0\0\0\0\0\0\x09 \x18\xc8\x81\08\x8e\x04\xb5'
+  expect: '^\x06\0\xff\x07.{10}\x81\x1c'

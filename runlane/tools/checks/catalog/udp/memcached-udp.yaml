@@ -1,0 +1,11 @@
+id: memcached-udp
+name: memcached over UDP
+severity: high
+description: >-
+  The cache answers UDP requests without authentication. It can amplify denial-of-service attacks.
+remediation: Start memcached with `-U 0`.
+cwe: [CWE-406]
+ports: [11211]
+udp:
+  send: 'RL\0\0\0\x01\0\0version\r\n'
+  expect: '^RL.{6}(?P<evidence>VERSION \S+)'

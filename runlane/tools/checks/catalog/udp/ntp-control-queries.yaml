@@ -1,0 +1,11 @@
+id: ntp-control-queries
+name: NTP answers control queries
+severity: medium
+description: The server reveals its version and peers (mode 6). It can amplify denial-of-service attacks.
+remediation: Add `noquery` to `restrict default`.
+cwe: [CWE-406]
+ports: [123]
+udp:
+  send: '\x16\x02\0\x01\0\0\0\0\0\0\0\0'
+  expect: '^[\x16\x56\x96\xd6][\x82\xa2]'
+  denied: '^.\xc2'

@@ -1,0 +1,12 @@
+id: rpcbind-exposed
+name: RPC port mapper (rpcbind)
+severity: low
+description: The service lists the host's RPC programs. It can amplify denial-of-service attacks.
+remediation: Disable the service, or block the port at the edge of the network.
+cwe: [CWE-406]
+ports: [111]
+# The procedure DUMP.
+udp:
+  send: 'RLNE\0\0\0\0\0\0\0\x02\0\x01\x86\xa0\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'
+  expect: '^RLNE\0\0\0\x01\0{19}\x01'
+  denied: '^RLNE\0\0\0\x01'
