@@ -256,6 +256,10 @@ class Settings(BaseSettings):
         description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
         "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
     )
+    recog_dir: str = Field(
+        "",
+        description="Recog's `xml` folder, whose fingerprints let this scan worker name more products.",
+    )
     worker_heartbeat_timeout_s: float = Field(
         30.0, gt=0, description="Seconds without a heartbeat before a batch is considered lost."
     )

@@ -4,6 +4,7 @@ Only a few jobs run at once, each with a large share of the limit. Running many 
 give the same throughput, but each would be slow enough to time out.
 """
 
+import mmap
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -13,6 +14,12 @@ DEFAULT_SHARE_PER_S: Final = 50
 
 MAX_SHARES: Final = 16
 """Maximum number of jobs that share one limit at a time."""
+
+ADDRESS_RATE_PER_S: Final = 200
+"""The connections and requests per second that one worker's probes send to an address without a limit."""
+
+ADDRESS_PORT_RATE_PER_S: Final = 3_000
+"""The same for a port scan, most of whose connection attempts never reach a server program."""
 
 MAX_RATE: Final = 1_000_000
 """The highest configurable limit, per second."""
@@ -93,3 +100,24 @@ class RequestSpacer:
         at = max(now, self._next)
         self._next = at + self._interval_s
         return at - now
+
+
+class AddressSpacer:
+    """A rate limiter per IP address, shared with the processes that are forked after its creation.
+
+    It has no lock, which a killed process could leave held. A race lets one extra request through, and a hash
+    collision makes two addresses share a rate.
+    """
+
+    BURST_S: Final = 0.25
+    _SLOTS: Final = 65_536
+
+    def __init__(self) -> None:
+        self._next = memoryview(mmap.mmap(-1, 8 * self._SLOTS)).cast("d")
+
+    def wait_s(self, address: str, per_second: float, now: float) -> float:
+        """Reserve a time slot and return the seconds to wait for it. `now` is from the monotonic clock."""
+        slot = hash((address, per_second)) % self._SLOTS
+        at = max(now - self.BURST_S, self._next[slot])
+        self._next[slot] = at + 1 / per_second
+        return max(0.0, at - now)

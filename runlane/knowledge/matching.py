@@ -9,11 +9,10 @@ from typing import Final
 
 from runlane.knowledge.pack import Pack, normalize_product
 from runlane.knowledge.versions import Scheme, VersionRange, parse_version
+from runlane.tools.products import VAGUE_VERSION
 
 # Drops a distribution's suffix, as in `8.2.7-1ubuntu2` or `9.6p1 Debian 4`.
 _UPSTREAM: Final = re.compile(r"v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|m)\.?\d+|[a-z]{1,2}\d*\b)?)", re.I)
-# nmap reports `2.0.8 or later` and `3.X - 4.X`.
-_VAGUE: Final = re.compile(r"\.[x*]| - | or ", re.IGNORECASE)
 # A name includes its prefixes, because `mod_python/3.3.1` is not Python.
 _PRODUCT_TOKEN: Final = re.compile(r"(?<![A-Za-z])([A-Za-z][A-Za-z_-]{0,39})[/_ (]v?(\d[\w.-]{0,60})")
 
@@ -53,7 +52,7 @@ def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -
     found: dict[str, str] = {}
     for name, text in fingerprint.mentions():
         product, version = aliases.get(normalize_product(name), ""), _UPSTREAM.match(text)
-        if product not in pack.products or version is None or _VAGUE.search(text):
+        if product not in pack.products or version is None or re.search(VAGUE_VERSION, text):
             continue
         if version[1].count(".") + 1 >= pack.products[product].version_parts:
             found.setdefault(product, version[1])

@@ -5,6 +5,8 @@ import re
 import socket
 from typing import Final
 
+from runlane.probes.recog import find_product
+
 BANNER_TIMEOUT_S: Final = 1.5
 MAX_BANNER_BYTES: Final = 1_024
 
@@ -62,10 +64,10 @@ _SIGNATURES: Final = (
 """The service, pattern, product and CPE `vendor:product`. The first match wins."""
 
 
-async def read_banner(sock: socket.socket) -> str | None:
+async def read_banner(sock: socket.socket, timeout_s: float | None = None) -> str | None:
     """Return the text that the service sends unprompted, or None if it stays silent or disconnects."""
     try:
-        async with asyncio.timeout(BANNER_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s or BANNER_TIMEOUT_S):
             data = await asyncio.get_running_loop().sock_recv(sock, MAX_BANNER_BYTES)
     except OSError:
         return None
@@ -84,6 +86,8 @@ def identify(banner: str) -> dict[str, object]:
     """
     for service, pattern, product, cpe in _SIGNATURES:
         if match := re.match(pattern, banner, re.DOTALL | re.ASCII):
+            if product is None and (software := find_product(service, banner)):
+                return describe_software(service, *software)
             return describe_software(service, product, match.groupdict().get("version"), cpe)
     return {}
 

@@ -8,11 +8,12 @@ addresses and ports are refused before any packet is sent.
 import asyncio
 import errno
 import socket
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from runlane.core.rate import RequestSpacer
+from runlane.core.rate import ADDRESS_RATE_PER_S, AddressSpacer, RequestSpacer
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget
 from runlane.probes.resolver import Resolver
 from runlane.tools.addresses import is_allowed, parse_address
@@ -25,13 +26,19 @@ NO_ROUTE_ERRNOS: Final = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errn
 
 _MAX_ADDRESS_ATTEMPTS: Final = 16
 _ADDRESS_ATTEMPT_TIMEOUT_S: Final = 2.0
+_ADDRESS_SPACER: Final = AddressSpacer()
 _REMEDY = "Check the exclusions and the allowed networks."
 
 
 class Egress:
-    """The outbound connections of one job, subject to its allow-list, exclusions and rate limit."""
+    """The outbound connections of one job, subject to its allow-list, exclusions and rate limit.
 
-    def __init__(self, options: ProbeOptions) -> None:
+    Jobs without a rate limit share `address_rate_per_s` with the worker's other jobs for the same address.
+    """
+
+    def __init__(self, options: ProbeOptions, address_rate_per_s: int = ADDRESS_RATE_PER_S) -> None:
+        self._address_rate_per_s = address_rate_per_s
+        self._last_address: str | None = None
         self._allow = options.allow
         self._is_bound = options.is_bound
         self._denied = options.denied
@@ -96,10 +103,14 @@ class Egress:
         allowed = is_allowed(address, self._allow, is_bound=self._is_bound)
         return allowed and not self._denied.covers(address)
 
-    async def pace(self) -> None:
-        """Wait until the job's rate limit allows another connection or request."""
+    async def pace(self, address: str | None = None) -> None:
+        """Wait until the rate allows another connection or request to `address`, by default the last one."""
+        address = self._last_address = address or self._last_address
+        now = time.monotonic()
         if self._spacing is not None:
-            await asyncio.sleep(self._spacing.wait_s(asyncio.get_running_loop().time()))
+            await asyncio.sleep(self._spacing.wait_s(now))
+        elif address and (wait_s := _ADDRESS_SPACER.wait_s(address, self._address_rate_per_s, now)):
+            await asyncio.sleep(wait_s)
 
     async def connect(self, address: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) -> socket.socket:
         """Return a connected, non-blocking TCP socket.
@@ -108,15 +119,18 @@ class Egress:
             EgressDenied: The policy forbids the address or the port.
             OSError: The connection failed or timed out.
         """
+        await self.pace(self.check_address(address))
+        return await self.connect_now(address, port, timeout_s)
+
+    async def connect_now(self, address: str, port: int, timeout_s: float) -> socket.socket:
+        """Connect like `connect`, for a caller that has already awaited `pace`."""
         address = self.check_address(address)
         self.check_exclusions(address, port)
-        await self.pace()
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
-            async with asyncio.timeout(timeout_s):
-                await asyncio.get_running_loop().sock_connect(sock, (address, port))
+            await _connect_socket(sock, (address, port), timeout_s)
             _refuse_self_connection(sock)
         except BaseException:
             sock.close()
@@ -160,6 +174,18 @@ class Scope:
                 raise OSError(f"{host} has no IP address.")
             self._addresses.setdefault(host, addresses[0])
         return self._egress.check_address(self._addresses[host])
+
+
+async def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], timeout_s: float) -> None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_connect(sock, endpoint)
+    except TimeoutError:
+        # A busy process notices the timeout and the connection at the same moment.
+        with suppress(OSError):
+            sock.getpeername()
+            return
+        raise
 
 
 def _refuse_self_connection(sock: socket.socket) -> None:

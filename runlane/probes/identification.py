@@ -25,6 +25,10 @@ STAGGER_S: Final = 0.25
 TLS_PATIENCE_S: Final = 0.5
 """How long silence during or after a TLS handshake delays the HTTP request."""
 
+LATE_GREETING_S: Final = 12.0
+"""The wait on `_GREETING_PORTS`, whose servers often look up the client's name or pause to deter spam."""
+
+_GREETING_PORTS: Final = frozenset({21, 22, 23, 25, 110, 143, 587, 3306})
 _MAX_REPLY_BYTES: Final = 4_096
 
 
@@ -174,15 +178,19 @@ class ServiceIdentifier:
         with suppress(OSError):
             if await self._try([probe for probe in PROBES if self._port in probe.ports]):
                 return
-            if await self._listen() or await self._try([_HTTP]):
+            may_greet_late = self._port in _GREETING_PORTS and not is_brief
+            if await self._listen(LATE_GREETING_S if may_greet_late else None):
+                return
+            # A port that ignored the handshake has had its HTTP request.
+            if (self.has_replied or self.fields["tls"] is not None) and await self._try([_HTTP]):
                 return
             if self.has_replied or not is_brief:
                 await self._try(PROBES)
 
-    async def _listen(self) -> bool:
+    async def _listen(self, timeout_s: float | None) -> bool:
         """Wait for a greeting, in plain text and then inside TLS. Return whether requests are pointless."""
         with await self._connect() as sock:
-            if banner := await read_banner(sock):
+            if banner := await read_banner(sock, timeout_s):
                 self.has_replied = True
                 self.fields |= {"banner": banner, "tls": False, **identify(banner)}
                 return True

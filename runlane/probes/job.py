@@ -75,6 +75,8 @@ class ProbeTarget:
     address: str | None = None
     """The address to connect to. Resolved from `host` if None."""
     port: int | None = None
+    ports: str | None = None
+    """For a port scan that is split into several jobs, this job's part of the port list."""
     url: str | None = None
     tls: bool | None = None
     service: str | None = None
@@ -204,6 +206,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         kind=_expect_text(raw.get("kind", "host"), "target.kind"),
         address=None if address is None else _expect_text(address, "target.address"),
         port=port,
+        ports=None if raw.get("ports") is None else _expect_text(raw["ports"], "target.ports"),
         url=None if url is None else _expect_text(url, "target.url"),
         tls=tls,
         service=None if raw.get("service") is None else _expect_text(raw["service"], "target.service"),

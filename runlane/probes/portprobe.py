@@ -1,34 +1,34 @@
-"""A TCP port scanner that also reads banners and detects TLS."""
+"""A TCP port scanner that also identifies the services that it finds."""
 
 import asyncio
-import errno
-import socket
 import sys
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import product
 from typing import Final
 
-from runlane.probes.egress import NO_ROUTE_ERRNOS, Egress, target_host
+from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
+from runlane.probes.egress import Egress, target_host
 from runlane.probes.identification import ServiceIdentifier
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.probes.port_discovery import PortDiscovery, retry_exhausted
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
-
-CONNECT_TIMEOUT_S: Final = 2.0
-"""The time to wait for a connection. The state of a port that takes longer is unknown."""
+from runlane.tools.workloads import SEND_FRACTION
 
 MAX_ADDRESSES: Final = 16
-DEFAULT_CONCURRENCY: Final = 50
-MAX_CONCURRENCY: Final = 300
-"""Connections per job. The jobs of a batch share the process's file descriptor limit."""
+DEFAULT_CONCURRENCY: Final = 300
+"""Connections per address. The jobs of a batch share the process's file descriptor limit."""
+MAX_CONCURRENCY: Final = 1_000
+"""Also the default for a part of a large range, which has its process to itself."""
 
-EXHAUSTED_RETRY_S: Final = 0.1
-"""The retry delay when the process is out of file descriptors or buffers."""
+IMPLAUSIBLE_PORTS: Final = 20
+"""The number of open ports that never send anything from which a firewall is assumed to be accepting them."""
 
-_FILTERED_ERRNOS: Final = NO_ROUTE_ERRNOS | {errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.EACCES, errno.EPERM}
-_EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
+_IDENTIFY_FRACTION: Final = 0.95
+"""The fraction of the timeout after which the job reports what it has."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -36,57 +36,92 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
     If the target specifies an IP address, that address is scanned. Otherwise the host name is resolved, and
     up to `MAX_ADDRESSES` of its allowed addresses are scanned. A refused connection proves that a port is
-    closed. A port that does not respond is inconclusive.
+    closed. A port that does not respond, or that was not tried before the timeout, is inconclusive.
     """
-    ports = _select_ports(job)
-    concurrency = job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, MAX_CONCURRENCY)
-    egress, host = Egress(job.options), target_host(job.target)
+    ports, started = _select_ports(job), asyncio.get_running_loop().time()
+    default = MAX_CONCURRENCY if job.target.ports else DEFAULT_CONCURRENCY
+    concurrency = job.options.integer("concurrency", default, 1, MAX_CONCURRENCY)
+    egress, host = Egress(job.options, ADDRESS_PORT_RATE_PER_S), target_host(job.target)
     egress.check_exclusions(host)
     addresses = await egress.resolve(job.target.address or host)
     if not addresses:
         return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
-    unanswered = {address: set(ports) for address in addresses[:MAX_ADDRESSES]}
-    pending = product(unanswered, ports)
+    scans = [PortDiscovery(egress, address, ports, concurrency) for address in addresses[:MAX_ADDRESSES]]
+    problems: dict[JobReason, str] = {}
 
-    async def scan() -> None:
-        for address, port in pending:
-            try:
-                sock = await _connect(egress, address, port)
-            except ConnectionError:
-                unanswered[address].remove(port)
-                continue
-            if sock is not None:
-                unanswered[address].remove(port)
-                sock.close()
-                identifier = ServiceIdentifier(partial(egress.connect, address, port), host, port)
-                if port not in PRINTER_PORTS:
-                    await identifier.run()
-                await emit({"port": port, "protocol": "tcp", "address": address, **identifier.fields})
+    async def run_scan(scan: PortDiscovery) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(started + job.options.timeout_s * SEND_FRACTION) as discovery:
+                await scan.run()
+        found = {
+            port: ServiceIdentifier(
+                partial(retry_exhausted, partial(egress.connect, scan.address, port)), host, port
+            )
+            for port in sorted(scan.open)
+        }
+        is_crowded = len(found) >= max(IMPLAUSIBLE_PORTS, len(ports) / 2)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(started + job.options.timeout_s * _IDENTIFY_FRACTION) as naming:
+                await _identify(found, concurrency, is_brief=is_crowded)
+        if discovery.expired() or naming.expired():
+            problems[JobReason.INCOMPLETE] = (
+                "The job ran out of time. Raise the rate limit or scan fewer ports."
+            )
+        mute = {port for port, identifier in found.items() if not identifier.has_replied}
+        if is_crowded and len(mute) >= IMPLAUSIBLE_PORTS:
+            scan.silent |= mute
+            problems[JobReason.ALL_PORTS_OPEN] = f"{len(mute)} ports accepted a connection but sent nothing."
+        for port in sorted(found.keys() - scan.silent):
+            await emit({"port": port, "protocol": "tcp", "address": scan.address, **found[port].fields})
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(min(concurrency, len(ports) * len(unanswered))):
-            group.create_task(scan())
-    reached = [address for address, silent in unanswered.items() if len(silent) < len(ports)]
-    coverage = {"ports": format_ports(ports), "protocol": "tcp", "addresses": reached}
-    if inconclusive := {port for address in reached for port in unanswered[address]}:
-        coverage["inconclusive"] = format_ports(sorted(inconclusive))
+        for scan in scans:
+            group.create_task(run_scan(scan))
+    result = _conclude(scans, addresses, ports, problems)
+    if result.error and job.target.ports:
+        result.error = f"Ports {ports[0]} to {ports[-1]}: {result.error}"
+    return result
+
+
+async def _identify(found: dict[int, ServiceIdentifier], concurrency: int, *, is_brief: bool) -> None:
+    pending = iter([identifier for port, identifier in found.items() if port not in PRINTER_PORTS])
+
+    async def work() -> None:
+        for identifier in pending:
+            await identifier.run(is_brief=is_brief)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(min(concurrency, len(found))):
+            group.create_task(work())
+
+
+def _conclude(
+    scans: Sequence[PortDiscovery], addresses: Sequence[str], ports: list[int], problems: dict[JobReason, str]
+) -> ProbeResult:
+    """Build the job's result. Its reason is that of the first problem, and its note lists all of them."""
+    reached = {scan.address: scan for scan in scans if scan.open or scan.closed}
+    coverage = {"ports": format_ports(ports), "protocol": "tcp", "addresses": list(reached)}
     if unscanned := [address for address in addresses if address not in reached]:
         coverage["unscanned"] = unscanned
-    reason = note = None
-    if missed := [address for address in unanswered if address not in reached]:
-        reason = JobReason.INCOMPLETE if reached else JobReason.UNREACHABLE
+    notes = list(problems.items())
+    if missed := [scan.address for scan in scans if scan.address not in reached]:
         note = f"{', '.join(missed)} did not respond on any scanned port."
-    elif len(addresses) > MAX_ADDRESSES:
-        reason, note = (
-            JobReason.INCOMPLETE,
-            f"Only {MAX_ADDRESSES} of {len(addresses)} addresses were scanned.",
-        )
-    return ProbeResult(reachable=bool(reached), coverage=coverage, reason=reason, error=note)
+        notes.insert(0, (JobReason.INCOMPLETE if reached else JobReason.UNREACHABLE, note))
+    if len(addresses) > len(scans):
+        notes.append((JobReason.INCOMPLETE, f"Only {len(scans)} of {len(addresses)} addresses were scanned."))
+    if silent := {port for scan in reached.values() for port in scan.silent}:
+        coverage["inconclusive"] = format_ports(sorted(silent))
+        if JobReason.ALL_PORTS_OPEN not in problems:
+            notes.append((JobReason.SILENT_PORTS, f"{len(silent)} of {len(ports)} ports did not respond."))
+    if any(scan.is_lossy and scan.silent for scan in scans):
+        notes.append((JobReason.SILENT_PORTS, "The host drops some attempts. Try a lower rate limit."))
+    reason, text = notes[0][0] if notes else None, " ".join(note for _, note in notes)
+    return ProbeResult(reachable=bool(reached), coverage=coverage, reason=reason, error=text or None)
 
 
 def _select_ports(job: ProbeJob) -> list[int]:
     try:
-        ports = parse_ports(job.options.values.get("ports"))
+        ports = parse_ports(job.target.ports or job.options.values.get("ports"))
     except MalformedPorts as error:
         raise BadInput(f"Invalid option 'ports': {error}.") from error
     # Excluded ports are left out of both the scan and its coverage.
@@ -95,24 +130,6 @@ def _select_ports(job: ProbeJob) -> list[int]:
     raise EgressDenied(
         "All requested ports are excluded from scanning. Choose other ports or remove an exclusion."
     )
-
-
-async def _connect(egress: Egress, address: str, port: int) -> socket.socket | None:
-    """Connect to a TCP port, or return None if it does not respond.
-
-    Raises `ConnectionError` if it is closed.
-    """
-    while True:
-        try:
-            return await egress.connect(address, port, CONNECT_TIMEOUT_S)
-        except TimeoutError:
-            return None
-        except OSError as error:
-            if error.errno in _FILTERED_ERRNOS:
-                return None
-            if error.errno not in _EXHAUSTED_ERRNOS:
-                raise
-        await asyncio.sleep(EXHAUSTED_RETRY_S)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from runlane.probes.recog import find_product
 from runlane.probes.responses import WebResponse
+from runlane.tools.products import normalize_product
 
 _MAX_TEXT: Final = 2_000
 _VERSION: Final = r"(?:[/ ]v?(\d[\w.-]{0,30}))?"
@@ -111,11 +113,17 @@ def find_technologies(responses: Iterable[WebResponse]) -> list[dict[str, str | 
     """Return the detected technologies as unique `{"name", "version"}` objects, sorted by name."""
     found: dict[str, str | None] = {}
     for texts in map(_texts_by_source, responses):
+        unmatched = dict(texts)
         for technology, source, pattern in _RULES:
             for text in texts.get(source, ()):
                 if match := pattern.search(text[:_MAX_TEXT]):
                     version = match[1] if match.re.groups else None
                     found[technology] = found.get(technology) or version
+                    unmatched.pop(source, None)
+        for source, values in unmatched.items():
+            if values and (software := find_product(source, values[0])):
+                technology = normalize_product(software[0])
+                found[technology] = found.get(technology) or software[1]
     return [{"name": name, "version": version} for name, version in sorted(found.items())]
 
 

@@ -84,7 +84,7 @@ async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[byt
             sock.connect(endpoint)
         for timeout_s in REPLY_TIMEOUTS_S:
             for request in requests:
-                await egress.pace()
+                await egress.pace(endpoint[0])
                 _ = sock.send(request) if is_connected else sock.sendto(request, endpoint)
             is_readable.clear()
             loop.add_reader(sock.fileno(), is_readable.set)  # uvloop lacks `sock_recvfrom`.

@@ -24,6 +24,7 @@ from runlane.registry.runs.queries import RunSummary, get_run_summary
 from runlane.registry.targets.service import get_target
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.tools.addresses import parse_address
+from runlane.tools.outcomes import JobReason
 from runlane.tools.records import RecordSeverity
 
 MAX_ENTRIES: Final = 50_000
@@ -106,6 +107,11 @@ async def _build_run_report(conn: Connection, workspace_id: UUID, run_id: UUID) 
         report.warnings.insert(0, summary.warning)
     elif not report.services and not report.findings:
         report.warnings.append("The run found no open ports, so it has no results about services.")
+    for gap in summary.gaps:
+        if gap.reason in (JobReason.SILENT_PORTS, JobReason.ALL_PORTS_OPEN):
+            hosts = sorted({each.subject for each in gap.subjects})
+            others = f" and {len(hosts) - 3} other hosts" if len(hosts) > 3 else ""
+            report.warnings.append(f"{gap.description}: {', '.join(hosts[:3])}{others}.")
     if unchecked := await history.count_unchecked_findings(conn, workspace_id, run_id):
         report.warnings.append(
             f"Open findings from earlier scans that this run did not recheck: {unchecked}."

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from io import FileIO
+from pathlib import Path
 from typing import Final, Self
 
 import structlog
@@ -325,7 +326,8 @@ class Launcher:
     If the launcher crashes, this client restarts it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, recog_dir: Path | None = None) -> None:
+        self._arguments = [str(recog_dir)] if recog_dir else []
         self._connection: _Connection | None = None
         self._starting = asyncio.Lock()
         self._idle: dict[ChildProcess, tuple[Hashable, asyncio.TimerHandle]] = {}
@@ -431,20 +433,20 @@ class Launcher:
             if self._connection is None or self._connection.is_lost:
                 if self._connection is not None:
                     await self._connection.close()
-                self._connection = _Connection()
+                self._connection = _Connection(self._arguments)
             return self._connection
 
 
 class _Connection:
     """The connection to one launcher process. It cannot be reused after that process exits."""
 
-    def __init__(self) -> None:
+    def __init__(self, arguments: list[str]) -> None:
         self._loop = asyncio.get_running_loop()
         worker_end, remote_end = socket.socketpair()
         worker_end.setblocking(False)
         with remote_end:
             self.process = subprocess.Popen(
-                python_argv("runlane.scanner.launcher", str(remote_end.fileno())),
+                python_argv("runlane.scanner.launcher", str(remote_end.fileno()), *arguments),
                 pass_fds=[remote_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from runlane.core.processes import adopt_orphans, kill_group, kill_process
+from runlane.probes import recog
 from runlane.probes.programs import BROWSER_PROBE, PROBES, serve, warm_up
 from runlane.scanner import confinement
 
@@ -280,9 +281,14 @@ def _list_children(pid: int) -> list[int]:
 
 
 def main() -> None:
-    """Run the process that starts scan tools. Its first argument is the descriptor of its control socket."""
+    """Run the process that starts scan tools.
+
+    Its arguments are the descriptor of its control socket and, optionally, the folder of Recog's files.
+    """
     control = socket.socket(fileno=int(sys.argv[1]))
     adopt_orphans()
+    for folder in sys.argv[2:]:
+        recog.FINGERPRINTS.update(recog.read_fingerprints(Path(folder))[0])
     warm_up()
     gc.collect()
     gc.freeze()  # Keep the collector from writing to pages that are shared with children.

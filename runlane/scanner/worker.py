@@ -16,6 +16,7 @@ import structlog
 
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
+from runlane.probes.recog import read_fingerprints
 from runlane.protocol import JoinResponse
 from runlane.scanner.activity import ActiveBatches, ScanActivities, ScanResources
 from runlane.scanner.children import Launcher
@@ -54,9 +55,13 @@ async def run_scan_worker(
     Raises:
         JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.
         Conflict: Another process is using the state folder.
+        Invalid: `settings.recog_dir` is unreadable.
     """
+    if settings.recog_dir:
+        fingerprints, skipped = read_fingerprints(settings.recog_dir)
+        log.info("fingerprints_read", usable=sum(map(len, fingerprints.values())), skipped=skipped)
     with lock_state_folder(settings.state_dir):
-        async with WorkerApi(settings.api_url) as api, Launcher() as launcher:
+        async with WorkerApi(settings.api_url) as api, Launcher(settings.recog_dir) as launcher:
             mode = await _prepare_container_mode(settings, engine)
             work_dir = settings.state_dir / "work"
             await asyncio.to_thread(shutil.rmtree, work_dir, ignore_errors=True)  # Left over after a crash.

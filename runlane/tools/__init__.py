@@ -112,6 +112,8 @@ class Tool:
     """The tool's version, which is recorded with each job attempt."""
     names_only: bool = False
     """Whether the tool scans only host names, so that IP addresses get no job."""
+    shares_addresses: bool = False
+    """For a port scanner, whether the assets that have the same IP address share one job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +149,14 @@ _nmap_follow_up = partial(
 
 _ALL: Final = (
     Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=120, parallelism=5),
-    Tool("portprobe", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, parallelism=25),
+    Tool(
+        "portprobe",
+        Category.PORTS_SCANNER,
+        FanOut.ASSETS,
+        timeout_s=300,
+        parallelism=25,
+        shares_addresses=True,
+    ),
     Tool("dnscheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25, names_only=True),
     Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
     Tool("udpcheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25),
@@ -192,7 +201,7 @@ _ALL: Final = (
         rate_control=RateControl.PASSIVE,
     ),
     _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
-    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.ASSETS),
+    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.ASSETS, shares_addresses=True),
     _nmap_follow_up("nmapcheck", Category.VULNERABILITIES, FanOut.SERVICES),
     Tool(
         "screenshot",

@@ -18,6 +18,8 @@ class JobReason(StrEnum):
     UNRESOLVED = "unresolved"  # the name has no address
     RATE_LIMITED = "rate_limited"
     BLOCKED = "blocked"  # a firewall or access rule refuses the scanner
+    SILENT_PORTS = "silent_ports"  # some ports neither accepted nor refused a connection
+    ALL_PORTS_OPEN = "all_ports_open"  # a firewall accepts connections for ports that have no service
     SERVER_ERROR = "server_error"
     TLS_REJECTED = "tls_rejected"
     NO_APPLICATION = "no_application"  # the crawl saw only errors or a server's default page

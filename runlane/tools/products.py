@@ -15,6 +15,9 @@ NON_WEB_SERVICES: Final = frozenset(
 )
 """Protocols that rule out HTTP on their port. RTSP, SIP and HTTP/2 often share a port with it."""
 
+VAGUE_VERSION: Final = r"\.[xX*]| - | or "
+"""A pattern, for Python and PostgreSQL, that finds nmap's `2.0.8 or later` and `3.X - 4.X`."""
+
 _SERVICE_ALIASES: Final = {
     **dict.fromkeys(("https", "http-alt", "https-alt", "http-proxy", "docker", "ipp", "upnp"), "http"),
     **dict.fromkeys(("netbios-ssn", "smb"), "microsoft-ds"),
@@ -68,6 +71,17 @@ def normalize_product(name: str) -> str:
     return _NAMES.get(name.lower()) or _NAMES.get(short.lower(), short)
 
 
+def is_known_product(name: str) -> bool:
+    """Return whether the names that different tools use for this product are known."""
+    return name.lower() in _NAMES
+
+
+def are_different_products(first: str, second: str) -> bool:
+    """Return whether two normalized names cannot mean the same server. A fork passes for its origin."""
+    is_fork = {first, second} in ({"MySQL", "MariaDB"}, {"Redis", "Valkey"})
+    return first != second and not is_fork and is_known_product(first) and is_known_product(second)
+
+
 def normalize_software(name: str, version: str | None, server: str | None = None) -> tuple[str, str | None]:
     """Return the product and version that a tool's report stands for.
 
@@ -76,6 +90,8 @@ def normalize_software(name: str, version: str | None, server: str | None = None
     name = normalize_product(name)
     if name in {"MySQL", "MariaDB"} and (match := _MARIADB.match(version or "")):
         return "MariaDB", match[1]
+    if (name, version) == ("Samba", "4.6.2"):  # nmap 7.93 reports this for every later version too.
+        return name, "4.6.2 or later"
     if name == "Flask" and f"Werkzeug/{version}" in (server or ""):  # httpx infers Flask from this header.
         return "Werkzeug", version
     return name, version

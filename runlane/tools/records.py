@@ -356,6 +356,13 @@ class HttpRecord:
     names: tuple[str, ...] = ()
     """Unvalidated names of other hosts that the page links to."""
 
+    @property
+    def is_unfollowed_redirect(self) -> bool:
+        """Whether the tool stopped at a redirect, so that `title` is not that of the service's page."""
+        return not (self.final_url or self.redirects) and (
+            self.status // 100 == 3 or "redirect" in (self.title or "").lower()
+        )
+
 
 def parse_http_record(raw: object) -> HttpRecord:
     """Parse an HTTP record. Scheme, host, port and path are always derived from its URL."""

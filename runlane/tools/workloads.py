@@ -12,7 +12,10 @@ NMAP_RETRIES: Final = 2
 
 NMAP_HOST_S: Final = 240
 
-_SEND_FRACTION: Final = 0.8
+PORTS_PER_JOB: Final = 4_096
+"""The most ports in one `portprobe` job. A longer list is split."""
+
+SEND_FRACTION: Final = 0.8
 """The fraction of the timeout available for sending. The rest covers startup, DNS and banners."""
 
 
@@ -33,9 +36,10 @@ def estimate_packets(tool_id: str, config: Mapping[str, object]) -> int | None:
         case _:
             return None
     try:
-        return len(parse_ports(config.get("ports"))) * tries
+        ports = len(parse_ports(config.get("ports")))
     except MalformedPorts:
         return None
+    return (min(ports, PORTS_PER_JOB) if tool_id == "portprobe" else ports) * tries
 
 
 def required_rate(tool_id: str, config: Mapping[str, object]) -> int:
@@ -45,7 +49,7 @@ def required_rate(tool_id: str, config: Mapping[str, object]) -> int:
     """
     packets = estimate_packets(tool_id, config)
     return (
-        1 if packets is None else max(1, -(-packets // int(_SEND_FRACTION * job_timeout_s(tool_id, config))))
+        1 if packets is None else max(1, -(-packets // int(SEND_FRACTION * job_timeout_s(tool_id, config))))
     )
 
 

@@ -5,6 +5,7 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Collection
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -185,6 +186,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         toolsets=settings.worker_slots,
         enrollment_key=settings.worker_enrollment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,
+        recog_dir=Path(settings.recog_dir) if settings.recog_dir else None,
         limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
         containers=_container_settings(settings),
     )

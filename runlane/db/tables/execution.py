@@ -64,7 +64,7 @@ jobs = table(
     required("priority", sa.SmallInteger, default="2"),
     required("due_at", Timestamp, default=NOW),
     nullable("dispatch_id", sa.Uuid),
-    required("isolated", sa.Boolean, default="false"),  # Dispatched in its own batch, after a batch was lost.
+    required("isolated", sa.Boolean, default="false"),  # Gets its own batch: it is large, or one was lost.
     required("attempt", sa.Integer, default="0"),  # Fencing token: incremented by each claim, never reset.
     required("failures", sa.Integer, default="0"),  # Attempts charged to the retry budget.
     required("failures_before", sa.Integer, default="0"),  # Charged attempts of the job that this one reruns.

@@ -77,6 +77,7 @@ asset_services = table(
     nullable("product", sa.Text),
     nullable("version", sa.Text),
     required("cpe", ARRAY(sa.Text), default="'{}'"),
+    nullable("identified_by", sa.Text),  # The tool that reported the product and version.
     nullable("is_tls", sa.Boolean),
     nullable("scheme", sa.Text),
     nullable("url", sa.Text),

@@ -192,7 +192,7 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
     rows = [
         (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
         for job in jobs
-        for name in tracker.mentions.get(job.job_id, ())
+        for name in tracker.mentions.get((job.job_id, job.target_id), ())
     ]
     if rows:
         tracker.events += [asset_discovered(*row) for row in await conn.fetch(_ADD_MENTIONED, *columns(rows))]

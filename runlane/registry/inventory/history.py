@@ -11,12 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Any, Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
+from runlane.registry.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.registry.inventory.observations import MergeJob, columns
 from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.triage import IS_OPEN
@@ -25,12 +26,6 @@ from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
 
 MAX_CHANGES: Final = 150_000
-
-Attributes: TypeAlias = dict[str, Any]
-"""The fields of an asset, service or finding that are compared between runs.
-
-The keys are the field names of the entry's row class in `queries`.
-"""
 
 
 class EntryKind(StrEnum):
@@ -135,7 +130,7 @@ async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, Po
         if record.service == "http" or record.service in NON_WEB_SERVICES:  # Tools disagree about the others.
             attributes["service"] = record.service
         if record.product:
-            attributes |= {"product": record.product, "version": record.version}
+            attributes[job.tool_id] = {"product": record.product, "version": record.version}
         entries.append((service_id, job, attributes))
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
@@ -144,16 +139,25 @@ async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob
     """Add a run's HTTP responses to the scan history. `seen` holds `(service ID, job, record)`."""
     entries = []
     for service_id, job, record in seen:
-        labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
-        attributes = {"status": record.status, "title": record.title, "server": record.server}
-        entries.append((service_id, job, {**attributes, "technologies": labels}))
+        technologies = {
+            each.name: each.version
+            for each in sorted(record.technologies, key=lambda each: each.version or "")
+        }
+        attributes: Attributes = {
+            "status": record.status,
+            "server": record.server,
+            "technologies": technologies,
+        }
+        if not record.is_unfollowed_redirect:
+            attributes["title"] = record.title
+        entries.append((service_id, job, {job.tool_id: attributes}))
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
 async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, MergeJob]]) -> None:
     """Record that a run found that the services with these IDs no longer speak HTTP."""
-    attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": []}
-    entries = ((service_id, job, attributes) for service_id, job in services)
+    attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": {}}
+    entries = ((service_id, job, {"webprobe": attributes}) for service_id, job in services)
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
@@ -170,7 +174,7 @@ async def _record_with_assets(
     rows, jobs = [], {}
     for entry_id, job, attributes in entries:
         rows.append(_row(job, entry_id, job.asset_id, attributes))
-        jobs[job.job_id] = job
+        jobs[job.job_id, job.asset_id] = job
     rows += [_row(job, job.asset_id, job.asset_id, {}) for job in jobs.values()]
     await conn.execute(_RECORD_SEEN, *columns(rows), kind)
 
@@ -198,7 +202,7 @@ async def get_attributes(
 ) -> dict[UUID, Attributes]:
     """Return, by ID, the attributes that a run recorded for these assets, services or findings."""
     rows = await conn.fetch(_ATTRIBUTES, workspace_id, run_id, entry_ids)
-    return {row["entry_id"]: row["attributes"] for row in rows}
+    return {row["entry_id"]: flatten(row["attributes"]) for row in rows}
 
 
 _UNCHECKED: Final = f"""
@@ -265,6 +269,8 @@ LEFT JOIN asset_services s ON s.id = e.entry_id
 LEFT JOIN vulnerabilities v ON v.id = e.entry_id
 WHERE after.is_present <> coalesce(before.is_present, false)
    OR before.attributes || after.attributes <> after.attributes || before.attributes
+   OR after.kind = 'service'
+      AND NOT (before.attributes @> after.attributes OR before.attributes <@ after.attributes)
 ORDER BY a.value, port NULLS FIRST, v.name NULLS FIRST, e.entry_id
 LIMIT $6
 """
@@ -293,7 +299,8 @@ async def diff_run(
             f"List what it found instead, for example with `runlane finding list --run {run_id}`."
         )
         raise Invalid(detail, code="diff.too_large")
-    changes = sorted(map(_to_change, rows), key=lambda each: list(ChangeType).index(each.change))
+    changes = [each for each in map(_to_change, rows) if each.detail or each.change is not ChangeType.CHANGED]
+    changes.sort(key=lambda each: list(ChangeType).index(each.change))
     return RunDiff(run_id, base_run_id or await conn.fetchval(_PREVIOUS_RUN, workspace_id, run_id), changes)
 
 
@@ -309,7 +316,7 @@ def _to_change(row: Record) -> Change:
         change = ChangeType.NEW
     else:
         change = ChangeType.CHANGED if row["was_present"] else ChangeType.RETURNED
-    attributes = row["before"] | row["after"]
+    attributes = flatten(row["before"]) | flatten(row["after"])
     suffix = "/udp" if row["protocol"] == "udp" else ""
     name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
     return Change(
@@ -319,14 +326,5 @@ def _to_change(row: Record) -> Change:
         location=row["url"] or format_endpoint(row["host"], row["port"]) + suffix,
         name=name or attributes.get("product") or attributes.get("server"),
         severity=attributes.get("severity"),
-        detail=_describe(row["before"], row["after"]) or None,
+        detail=describe_changes(row["before"], row["after"]) or None,
     )
-
-
-def _describe(before: Mapping[str, object], after: Mapping[str, object]) -> str:
-    changed = sorted(name for name in before.keys() & after.keys() if before[name] != after[name])
-    return "; ".join(f"{name}: {_format(before[name])} → {_format(after[name])}" for name in changed)
-
-
-def _format(value: object) -> str:
-    return ", ".join(value) if value and isinstance(value, list) else str(value or "none")

@@ -12,7 +12,7 @@ from runlane.registry.inventory.findings import merge_findings
 from runlane.registry.inventory.history import record_absences
 from runlane.registry.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
 from runlane.registry.inventory.planner_statistics import analyze_outgrown_tables
-from runlane.registry.inventory.ports import merge_ports
+from runlane.registry.inventory.ports import copy_shared_scans, merge_ports
 from runlane.registry.inventory.screenshots import merge_screenshots
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.inventory.urls import merge_urls
@@ -57,25 +57,35 @@ async def merge(
         By job ID, how many of the job's scan records were new, updates, duplicates or out of scope.
 
     Raises:
-        ValueError: The category is unknown.
+        ValueError: The category is unknown, or a shared port scan has too many records.
         Defect: A scan record belongs to another category.
     """
     kind = Category(category)
+    if not jobs:
+        return {}
+    await lock_subjects(conn, {kind: jobs})
+    tracker = await _merge_locked(conn, kind, jobs, publish)
+    if kind is Category.PORTS_SCANNER:
+        async for copies in copy_shared_scans(conn, jobs):
+            await _merge_locked(conn, kind, copies, publish)
+    return tracker.summaries()
 
+
+async def _merge_locked(
+    conn: Connection, kind: Category, jobs: Sequence[MergeJob], publish: PublishEvents
+) -> MergeTracker:
     async def end_chunk(envelopes: Sequence[Envelope]) -> None:
         await publish(envelopes)
         await analyze_outgrown_tables(conn)
 
     tracker = MergeTracker(jobs, end_chunk)
-    if jobs:
-        await lock_subjects(conn, {kind: jobs})
-        await MERGERS[kind](conn, jobs, tracker)
-        if kind in (Category.PORTS_SCANNER, Category.HTTP_PROBE):
-            await confirm_assets(conn, jobs, tracker)
-        await add_mentioned_names(conn, jobs, tracker)
-        scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
-        await cascade_closures(conn, scanned, tracker)
-        if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):
-            await record_absences(conn, jobs)
-        await publish(tracker.events)
-    return tracker.summaries()
+    await MERGERS[kind](conn, jobs, tracker)
+    if kind in (Category.PORTS_SCANNER, Category.HTTP_PROBE):
+        await confirm_assets(conn, jobs, tracker)
+    await add_mentioned_names(conn, jobs, tracker)
+    scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
+    await cascade_closures(conn, scanned, tracker)
+    if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):
+        await record_absences(conn, jobs)
+    await publish(tracker.events)
+    return tracker

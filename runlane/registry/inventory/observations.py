@@ -140,8 +140,8 @@ class MergeTracker:
     jobs: Sequence[MergeJob]
     publish: PublishEvents
     events: list[Envelope] = field(default_factory=list)
-    mentions: dict[UUID, set[str]] = field(default_factory=lambda: defaultdict(set))
-    """In-scope names from certificates and links, by job ID."""
+    mentions: dict[tuple[UUID, UUID | None], set[str]] = field(default_factory=lambda: defaultdict(set))
+    """In-scope names from certificates and links, by job ID and target ID."""
     # Hashes take a fraction of the keys' memory. A collision would only miscount a duplicate.
     _keys: set[int] = field(default_factory=set)
     _duplicate: Counter[UUID] = field(default_factory=Counter)
@@ -163,7 +163,7 @@ class MergeTracker:
         """
         if domain is None:
             return
-        known = self.mentions[job.job_id]
+        known = self.mentions[job.job_id, job.target_id]
         for text in names:
             with suppress(MalformedHost):
                 if len(known) < MAX_MENTIONS and is_under(name := normalize_name(text), domain):

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of port scan results into the inventory's ports and services."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -11,6 +12,7 @@ from runlane.db.query import to_row
 from runlane.registry.inventory import events, history
 from runlane.registry.inventory.former_web import clear_web_details
 from runlane.registry.inventory.observations import (
+    CHUNK_SIZE,
     MISSES_TO_CLOSE,
     MergeJob,
     MergeTracker,
@@ -24,7 +26,7 @@ from runlane.registry.inventory.observations import (
     read_ahead,
 )
 from runlane.registry.inventory.planner_statistics import of_asset_sql
-from runlane.registry.inventory.subjects import fetch_job_addresses, pin_assets
+from runlane.registry.inventory.subjects import fetch_job_addresses, fetch_sharing_assets, pin_assets
 from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
     array_literal,
@@ -36,8 +38,11 @@ from runlane.registry.inventory.upserts import (
 )
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import MAX_PORT, PROTOCOLS, Ranges
-from runlane.tools.products import NON_WEB_SERVICES
+from runlane.tools.products import NON_WEB_SERVICES, VAGUE_VERSION
 from runlane.tools.records import PortRecord
+
+MAX_COPIED_RECORDS: Final = 250_000
+"""The most records that one port scan may give to the other assets on its address, in total."""
 
 _UPSERT_PORTS: Final = f"""
 WITH merged AS (
@@ -56,8 +61,17 @@ WITH merged AS (
 SELECT * FROM merged WHERE is_new OR is_back
 """
 
+# Only the tool that reported a version can withdraw it. Valkey also presents itself as Redis.
+_IS_LESS_PRECISE: Final = f"""(excluded.identified_by <> s.identified_by AND s.version IS NOT NULL
+  AND s.closed_at IS NULL
+  AND (excluded.product = s.product AND coalesce(excluded.version ~ '{VAGUE_VERSION}', true)
+       OR (excluded.product, s.product) = ('Redis', 'Valkey')))"""
+
+_HAS_BANNER_RESULT: Final = """excluded.last_seen >= s.last_seen
+  AND (excluded.banner IS NULL AND excluded.service = s.service) IS NOT TRUE"""
+
 # A scan without version detection keeps the known product, unless the port was closed or changed protocol.
-_IS_IDENTIFIED: Final = """(excluded.last_seen >= s.last_seen
+_IS_IDENTIFIED: Final = f"""(excluded.last_seen >= s.last_seen AND {_IS_LESS_PRECISE} IS NOT TRUE
        AND (excluded.product IS NOT NULL OR excluded.service <> s.service
             OR excluded.is_tls AND NOT s.is_tls OR s.closed_at <= excluded.last_seen)
      OR s.product IS NULL AND excluded.service = coalesce(s.service, excluded.service))"""
@@ -68,19 +82,20 @@ _HAS_TLS_RESULT: Final = (
 
 _UPSERT_SERVICES: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls,
-                                 first_seen, last_seen, service, product, version, cpe, tls)
+                                 first_seen, last_seen, service, product, version, cpe, tls, identified_by)
 SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
        r.first_seen, r.last_seen, r.service, r.product, r.version,
-       ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb
+       ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb, r.tool_id
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
             $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
-            $14::text[], $15::text[])
+            $14::text[], $15::text[], $16::text[])
   AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
-        service, product, version, cpe, tls)
+        service, product, version, cpe, tls, tool_id)
 ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
-  {assign_sql("s", ("address", "banner"))},
-  {assign_sql("s", ("service", "product", "version", "cpe"), _IS_IDENTIFIED)},
+  {assign_sql("s", ("address",))},
+  {assign_sql("s", ("banner",), _HAS_BANNER_RESULT)},
+  {assign_sql("s", ("service", "product", "version", "cpe", "identified_by"), _IS_IDENTIFIED)},
   {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
   {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
   {entry_presence_sql("s", "closed_at")}
@@ -155,6 +170,7 @@ _CLOSE_SERVICES: Final = _close_sql(
       AND p.protocol = o.protocol AND p.closed_at IS NULL)""",
 )
 
+_ScanKey: TypeAlias = tuple[UUID, UUID | None]
 _Port: TypeAlias = tuple[UUID, str, int, str]
 _Service: TypeAlias = tuple[UUID, int, str]
 
@@ -193,7 +209,7 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
     async for chunk in read_ahead(chunks(jobs, PortRecord)):
         seen: list[_Seen] = []
         for job, record in chunk:
-            host = hosts.get(job.job_id)
+            host = hosts.get(_scan_key(job))
             if host is not None and host.accepts(record.address):
                 seen.append((host, job, record))
                 host.ports.add(record.port)
@@ -209,15 +225,48 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
     await _close(conn, jobs, hosts, tracker)
 
 
-async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, _ScannedHost]:
+async def copy_shared_scans(conn: Connection, jobs: Sequence[MergeJob]) -> AsyncIterator[list[MergeJob]]:
+    """Yield, in chunks, a copy of each port scan for every other asset that shares it.
+
+    Raises:
+        ValueError: A job's copies exceed `MAX_COPIED_RECORDS`.
+    """
+    rows = await fetch_sharing_assets(conn, jobs)
+    by_id = {job.job_id: job for job in jobs}
+    for job_id, assets in Counter(row["job_id"] for row in rows).items():
+        if assets * len(by_id[job_id].records) > MAX_COPIED_RECORDS:
+            raise ValueError(f"Job {job_id} found too many ports to store them for {assets} more assets.")
+    for start in range(0, len(rows), CHUNK_SIZE):
+        copies = []
+        for job_id, asset_id, target_id, host in rows[start : start + CHUNK_SIZE]:
+            job = by_id[job_id]
+            records = [_copy_record(each, host) for each in job.records if isinstance(each, PortRecord)]
+            copies.append(replace(job, asset_id=asset_id, target_id=target_id, records=records))
+        yield copies
+
+
+def _copy_record(record: PortRecord, host: str) -> PortRecord:
+    """Remove what may depend on the name in the TLS handshake. The web probe reads its own certificate."""
+    if not (record.tls or record.service or record.banner):  # The server may have dropped only that name.
+        return replace(record, tls=None)
+    names = record.certificate.names if record.certificate and record.service != "http" else ()
+    is_valid = host in names or f"*.{host.partition('.')[2]}" in names
+    return record if is_valid else replace(record, certificate=None)
+
+
+def _scan_key(job: MergeJob) -> _ScanKey:
+    return job.job_id, job.asset_id
+
+
+async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[_ScanKey, _ScannedHost]:
     assets = await pin_assets(conn, jobs)
     assigned = await fetch_job_addresses(conn, jobs)
-    hosts: dict[UUID, _ScannedHost] = {}
+    hosts: dict[_ScanKey, _ScannedHost] = {}
     for job in jobs:
         if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
             own = {address} if (address := assigned.get(job.job_id)) else set()
             is_imported = job.job_id in assigned and not own
-            hosts[job.job_id] = _ScannedHost(
+            hosts[_scan_key(job)] = _ScannedHost(
                 job.asset_id, asset.value, asset.addresses | own, asset.domain, is_imported
             )
     return hosts
@@ -243,17 +292,17 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
 
 
 async def _upsert_services(
-    conn: Connection, seen: Sequence[_Seen], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
+    conn: Connection, seen: Sequence[_Seen], hosts: Mapping[_ScanKey, _ScannedHost], tracker: MergeTracker
 ) -> None:
     keyed = [((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen]
     unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
-    values = [_service_row(hosts[observed.newest.job_id], observed) for observed in unique.values()]
+    values = [_service_row(hosts[_scan_key(observed.newest)], observed) for observed in unique.values()]
     rows = await conn.fetch(_UPSERT_SERVICES, *columns(values))
 
     def build_events() -> None:
         for row in rows:
             observed = unique[row["asset_id"], row["port"], row["protocol"]]
-            tracker.events += events.service_seen(row, hosts[observed.oldest.job_id].value, observed)
+            tracker.events += events.service_seen(row, hosts[_scan_key(observed.oldest)].value, observed)
 
     tracker.defer(build_events)
     ids = {(row["asset_id"], row["port"], row["protocol"]): row["id"] for row in rows}
@@ -269,11 +318,11 @@ async def _upsert_services(
 
 
 async def _record_observations(
-    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[UUID, _ScannedHost]
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[_ScanKey, _ScannedHost]
 ) -> None:
     rows: list[tuple[object, ...]] = []
     for job in jobs:
-        if (host := hosts.get(job.job_id)) is not None:
+        if (host := hosts.get(_scan_key(job))) is not None:
             literal = array_literal(sorted(host.ports))
             ids = (job.workspace_id, job.run_id, host.asset_id, job.job_id)
             rows.append((*ids, literal, job.is_exhaustive, job.observed_at))
@@ -282,11 +331,11 @@ async def _record_observations(
 
 
 async def _close(
-    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[_ScanKey, _ScannedHost], tracker: MergeTracker
 ) -> None:
     rows: list[tuple[object, ...]] = []
     for job in jobs:
-        host = hosts.get(job.job_id)
+        host = hosts.get(_scan_key(job))
         for coverage in _get_coverage(job):
             if host is not None and all(map(host.accepts, coverage.addresses)):
                 where = (
@@ -336,4 +385,5 @@ def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple
     seen = (observed.oldest.observed_at, job.observed_at)
     software = (record.service, record.product, record.version, to_json(record.cpe))
     tls = certificate_json(record.certificate, job.observed_at)
-    return (*ids, record.port, record.protocol, address, record.banner, record.tls, *seen, *software, tls)
+    endpoint = (record.port, record.protocol, address)
+    return (*ids, *endpoint, record.banner, record.tls, *seen, *software, tls, job.tool_id)

@@ -41,6 +41,15 @@ JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON j.workspace_id = 
 WHERE j.spec ->> 'address' IS NOT NULL OR j.spec ? 'imported'
 """
 
+_SHARING_ASSETS: Final = """
+SELECT j.id AS job_id, a.id, a.target_id, a.value
+FROM unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id)
+JOIN jobs j ON j.workspace_id = s.workspace_id AND j.id = s.id
+CROSS JOIN LATERAL jsonb_array_elements_text(j.spec -> 'shared_with') AS shared (id)
+CROSS JOIN LATERAL (
+  SELECT * FROM assets WHERE workspace_id = j.workspace_id AND id = shared.id::uuid OFFSET 0) a
+"""
+
 _SERVICES: Final = """
 SELECT s.asset_id, s.port, s.id
 FROM asset_services s
@@ -88,6 +97,9 @@ class HasSubject(Protocol):
     """The interface of a job object that identifies the target or asset that the job scanned."""
 
     @property
+    def job_id(self) -> UUID: ...
+
+    @property
     def workspace_id(self) -> UUID: ...
 
     @property
@@ -104,7 +116,14 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
     their jobs, so that the locks are taken in a fixed order and cannot deadlock.
     """
     ids = {job.target_id for jobs in groups.values() for job in jobs if job.target_id is not None}
+    if port_scans := groups.get(Category.PORTS_SCANNER):
+        ids.update(row["target_id"] for row in await fetch_sharing_assets(conn, port_scans))
     await locks.lock_inventory(conn, ids)
+
+
+async def fetch_sharing_assets(conn: Connection, jobs: Sequence[HasSubject]) -> list[Record]:
+    """Return the `job_id`, `id`, `target_id` and `value` of the other assets that these port scans serve."""
+    return await _fetch(conn, _SHARING_ASSETS, [(job.workspace_id, job.job_id) for job in jobs])
 
 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:

@@ -52,11 +52,15 @@ _WAS_OTHER_PROTOCOL: Final = f"""(excluded.last_seen >= s.last_seen AND s.banner
 _UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
                                  server, tls, web_seen_at, first_seen, last_seen, service)
-SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.status, r.title, r.server,
-       r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http'
+SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.status,
+       coalesce((SELECT k.title FROM asset_services k
+                 WHERE r.keeps_title AND (k.workspace_id, k.asset_id, k.port, k.protocol, k.status)
+                                       = (r.workspace_id, r.asset_id, r.port, 'tcp', r.status)), r.title),
+       r.server, r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http'
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::int[], $8::text[],
-            $9::text[], $10::text[], $11::timestamptz[], $12::timestamptz[])
-  AS r (workspace_id, asset_id, run_id, port, scheme, url, status, title, server, tls, first_seen, last_seen)
+            $9::text[], $10::text[], $11::timestamptz[], $12::timestamptz[], $13::boolean[])
+  AS r (workspace_id, asset_id, run_id, port, scheme, url, status, title, server, tls, first_seen, last_seen,
+        keeps_title)
 ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("scheme", "url", "status", "title", "server"), _IS_LATEST)},
@@ -84,6 +88,11 @@ ON CONFLICT (run_id, service_id, job_id) DO UPDATE SET
 WHERE excluded.observed_at >= o.observed_at
 """
 
+# Only the tool that reported a version can withdraw it.
+_REPLACES_VERSION: Final = """excluded.last_seen >= t.last_seen
+  AND (excluded.version IS NULL AND t.version IS NOT NULL AND t.gone_at IS NULL
+       AND excluded.tool_id <> t.tool_id) IS NOT TRUE"""
+
 _UPSERT_TECHNOLOGIES: Final = f"""
 WITH merged AS (
   INSERT INTO technologies AS t (workspace_id, service_id, name, version, tool_id, first_seen, last_seen)
@@ -93,7 +102,7 @@ WITH merged AS (
     AS r (workspace_id, service_id, name, version, tool_id, first_seen, last_seen)
   ORDER BY r.workspace_id, r.service_id, r.name
   ON CONFLICT (workspace_id, service_id, name) DO UPDATE SET
-    {assign_sql("t", ("version", "tool_id"))},
+    {assign_sql("t", ("version", "tool_id"), _REPLACES_VERSION)},
     {presence_sql("t", "gone_at")}
   RETURNING t.service_id, t.name, old.id IS NULL AS is_new,
             old.gone_at IS NOT NULL AND t.gone_at IS NULL AS is_back
@@ -286,6 +295,8 @@ def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...
         tls,
         observed.oldest.observed_at,
         job.observed_at,
+        # A page without a title may be a refresh to another one.
+        record.is_unfollowed_redirect or not (record.final_url or record.title),
     )
 
 

@@ -2,7 +2,8 @@
 """Job creation ("admission"): one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job per IP address of an asset, because each address may be excluded from scanning or
-need different workers. An excluded host still gets a job, marked as skipped, so that operators can see it.
+need different workers; `port_jobs` then combines and splits those of the built-in scanner. An excluded host
+still gets a job, marked as skipped, so that operators can see it.
 
 A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks,
 and a cursor on the step tracks the progress. The unique key of `jobs` makes a repeated chunk harmless. Each
@@ -28,6 +29,7 @@ from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.assets import ensure_primary_assets
+from runlane.registry.jobs import port_jobs
 from runlane.registry.jobs.nmap_subjects import select_nmap_subjects
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
@@ -132,7 +134,7 @@ SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cu
        t.workspace_id IS NOT NULL OR {HAS_SECRETS} OR {_HAS_TEMPLATES} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
-       {is_unprepared_sql("s.run_id")} AS is_unprepared
+       {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -208,10 +210,10 @@ LIMIT $4""",
 _INSERT = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, priority,
                   target_id, asset_id, service_id, network_id, subject_id, spec, workspace_workers_only,
-                  ordinal)
+                  ordinal, isolated)
 SELECT $1, $2, $3, $4, $5, $6, $7, u.*
 FROM unnest($8::uuid[], $9::uuid[], $10::uuid[], $11::uuid[], $12::uuid[], $13::jsonb[], $14::boolean[],
-            $15::int[]) u
+            $15::int[], $16::boolean[]) u
 ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING
 RETURNING id, target_id, asset_id
 """
@@ -245,8 +247,7 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     if step["is_unprepared"] and not is_over_targets:
         await prepare_targets(conn, run_id)
         return AdmissionResult(0, is_done=False)
-    after = step["admit_cursor"] or _START_CURSOR
-    subjects = await conn.fetch(_SUBJECTS[step["fans_out"]], run_id, step["scope_as_of"], after, CHUNK_SIZE)
+    subjects, is_done = await _fetch_subjects(conn, step)
     if step["is_unprepared"]:
         target_ids = [subject["target_id"] for subject in subjects]
         await _prepare(conn, run_id, _PREPARE_BY_ID, target_ids)
@@ -257,10 +258,32 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     await outbox.insert(conn, _build_created_events(step, created), notify=False)
     if step["has_exclusions"]:
         await exclusions.skip_excluded(conn, [row["id"] for row in created])
-    is_done = len(subjects) < CHUNK_SIZE
     cursor = subjects[-1]["subject_id"] if subjects else None
     await conn.execute(_ADVANCE, run_id, step_id, cursor, is_done, len(created))
     return AdmissionResult(len(created), is_done)
+
+
+async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record], bool]:
+    """Return the next chunk of subjects, and whether it is the last.
+
+    Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
+    """
+    subjects: list[Record] = []
+    while True:
+        after = subjects[-1]["subject_id"] if subjects else step["admit_cursor"] or _START_CURSOR
+        page = await conn.fetch(
+            _SUBJECTS[step["fans_out"]], step["run_id"], step["scope_as_of"], after, CHUNK_SIZE
+        )
+        subjects += page
+        if len(page) < CHUNK_SIZE or not _shares_addresses(step):
+            return subjects, len(page) < CHUNK_SIZE
+        addresses = {row["spec"]["address"] or row["subject_id"] for row in subjects}
+        if len(addresses) >= CHUNK_SIZE or len(subjects) >= port_jobs.MAX_SHARING_ASSETS:
+            return subjects, False
+
+
+def _shares_addresses(step: Record) -> bool:
+    return step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].shares_addresses
 
 
 def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
@@ -286,7 +309,10 @@ def _split_by_address(subject: Record) -> list[dict[str, Any]]:
 async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Record]:
     subjects: Sequence[Record | dict[str, Any]] = rows
     if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
-        subjects = [subject for row in rows for subject in _split_by_address(row)]
+        scans = [subject for row in rows for subject in _split_by_address(row)]
+        if _shares_addresses(step):
+            scans = await port_jobs.share_addresses(conn, step, scans)
+        subjects = port_jobs.split_ports(scans, step["config"]) if step["tool_id"] == "portprobe" else scans
     elif step["category"] == Category.HTTP_PROBE:
         # Only this run's identification counts, because a web server may have taken over the port.
         subjects = [row for row in rows if row.get("confirmed_service") not in NON_WEB_SERVICES]
@@ -307,6 +333,7 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
         *([subject[column] for subject in subjects] for column in columns),
         [step["workspace_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
         [subject.get("ordinal", 0) for subject in subjects],
+        [subject.get("isolated", False) for subject in subjects],
     )
 
 

@@ -341,6 +341,7 @@ async def _build_result(
     jobs = []
     for row in rows:
         spec = row["spec"] | web.get(row["id"], {})
+        spec.pop("shared_with", None)  # It can be long, and only the merge needs it.
         if row["target_id"] in denied:
             spec["deny"] = denied[row["target_id"]]
         if row["target_id"] in known:

@@ -37,6 +37,8 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.RATE_LIMITED: "The server limited the request rate",
     JobReason.SERVER_ERROR: "The server returned errors",
     JobReason.BLOCKED: "A firewall or access rule refused the scanner",
+    JobReason.SILENT_PORTS: "Some ports did not respond, so they may be filtered or open",
+    JobReason.ALL_PORTS_OPEN: "The host accepts most ports, so only those that sent data are listed",
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
     JobReason.NO_APPLICATION: "No application was found. If it is under a path, scan that URL",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
@@ -111,10 +113,17 @@ WHERE h.workspace_id = $1 AND h.id = $2
 
 # The reason of a cancelled job is free text, so it becomes the detail.
 # A service that this run found closed still gets jobs, but their failure to connect is not a gap.
+# A port range without any response is not an unreachable host if another of its ranges responded.
 _GAPS: Final = f"""
 WITH ended AS (
   SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
-    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.status ELSE coalesce(j.reason, j.status) END AS reason,
+    CASE WHEN j.status = '{JobStatus.CANCELLED}' THEN j.status
+      WHEN j.reason = '{JobReason.UNREACHABLE}' AND j.spec ? 'ports' AND EXISTS (
+        SELECT FROM jobs part
+        WHERE (part.run_id, part.step_id, part.subject_id) = ($2, j.step_id, j.subject_id)
+          AND part.spec -> 'address' = j.spec -> 'address' AND part.status = '{JobStatus.COMPLETED}'
+          AND part.reason IS DISTINCT FROM j.reason) THEN '{JobReason.SILENT_PORTS}'
+      ELSE coalesce(j.reason, j.status) END AS reason,
     CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail
   FROM jobs j
   WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.completed_at IS NOT NULL
@@ -131,6 +140,7 @@ SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS
   coalesce(j.reason, CASE s.status WHEN '{StepStatus.SKIPPED}' THEN 'upstream_failed' END, s.status)
     AS reason,
   j.spec ->> 'host' AS host, (j.spec ->> 'port')::int AS port, j.spec ->> 'address' AS address,
+  jsonb_array_length(j.spec -> 'shared_with') AS other_names,
   coalesce(
     j.detail,
     (SELECT a.summary ->> 'note' FROM job_attempts a WHERE a.job_id = j.id AND a.attempt = j.attempt),
@@ -191,6 +201,8 @@ async def get_run_outcome(
 
 def _format_subject(row: Record) -> str:
     endpoint = format_endpoint(row["host"] or "", row["port"])
+    if row["other_names"]:
+        endpoint += f" and {row['other_names']} more"
     return endpoint if row["address"] in (None, row["host"]) else f"{endpoint} ({row['address']})"
 
 

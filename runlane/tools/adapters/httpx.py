@@ -33,6 +33,7 @@ from runlane.tools.adapters.projectdiscovery import (
     text_list,
     text_or_none,
 )
+from runlane.tools.products import is_known_product, normalize_product
 from runlane.tools.records import Fields
 
 _DURATION: Final = re.compile(r"(?:(\d+)m)?(?:([\d.]+)(s|ms|µs|us|ns))?")
@@ -90,7 +91,7 @@ def read_response(fields: Fields) -> RawRecord | None:
         "content_length": length if length is not None and length >= 0 else None,
         "headers": _headers(fields),
         "final_url": text_or_none(fields, "final_url"),
-        "technologies": [_technology(text) for text in technologies],
+        "technologies": [_technology(text) for text in technologies] + _hints(fields, technologies),
         "body_sha256": text_or_none(nested(fields, "hash"), "body_sha256"),
         "tls": _tls(fields),
         "response_ms": _milliseconds(text_or_none(fields, "time") or ""),
@@ -116,6 +117,19 @@ def _joined(value: object) -> str:
 def _technology(text: str) -> dict[str, object]:
     name, _, version = text.partition(":")
     return {"name": name[:100], "version": version[:100] or None}
+
+
+def _hints(fields: Fields, technologies: Sequence[str]) -> list[dict[str, object]]:
+    """Return the well-known products in `cpe`. httpx guesses them, so they get no version."""
+    entries = fields.values.get("cpe")
+    products = (
+        [entry.get("product") for entry in entries if isinstance(entry, dict)]
+        if isinstance(entries, list)
+        else []
+    )
+    names = {normalize_product(str(product).replace("_", " ")) for product in products}
+    names -= {normalize_product(text.partition(":")[0]) for text in technologies}
+    return [{"name": name, "version": None} for name in sorted(names) if is_known_product(name)]
 
 
 def _tls(fields: Fields) -> dict[str, object] | None:

@@ -51,7 +51,7 @@ PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
     "dnscheck": _SELECTION_OPTIONS,
     "netcheck": _CHECK_OPTIONS,
     "udpcheck": {**_CHECK_OPTIONS, "ports": PORTS},
-    "portprobe": {"ports": PORTS, "concurrency": integer(1, 300)},
+    "portprobe": {"ports": PORTS, "concurrency": integer(1, 1_000)},
     "webprobe": {**_PATH_OPTIONS, "headers": HEADERS},
     "webcrawl": _CRAWL_OPTIONS,
     "webcheck": {**_CRAWL_OPTIONS, **_CHECK_OPTIONS, "max_directories": integer(0, 500)},

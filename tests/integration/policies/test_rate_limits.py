@@ -19,7 +19,13 @@ from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
-from tests.support.registry.rate_limits import claim_shares, create_batches, request_batches, set_rate
+from tests.support.registry.rate_limits import (
+    claim_shares,
+    create_batches,
+    keep_port_ranges_whole,
+    request_batches,
+    set_rate,
+)
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -73,7 +79,10 @@ async def test_lowest_applicable_rate_limit_wins(pool: Pool, workspace_id: UUID)
     assert await claim_shares(host, second) == []
 
 
-async def test_remainder_too_small_for_job_timeout_is_not_dispatched(pool: Pool, workspace_id: UUID) -> None:
+async def test_remainder_too_small_for_job_timeout_is_not_dispatched(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_port_ranges_whole(monkeypatch)
     batches = await create_batches(pool, workspace_id, jobs=4, ports="1-65535")
     await set_rate(pool, workspace_id, 1_000)
     host = await enroll(pool, workspace_id)
@@ -102,7 +111,7 @@ async def test_run_is_rejected_with_required_rate_when_limit_is_too_low(
         with pytest.raises(Invalid) as refused:
             async with conn.transaction():
                 await start_run(conn, request)
-    await pool.execute("UPDATE rates SET per_second = 274")
+    await pool.execute("UPDATE rates SET per_second = 18")
     async with pool.acquire() as conn, conn.transaction():
         await start_run(conn, request)
     if scope == "target":  # A target's limit does not affect other targets.
@@ -113,8 +122,8 @@ async def test_run_is_rejected_with_required_rate_when_limit_is_too_low(
     (field_error,) = refused.value.fields.items()
     assert field_error == (
         "jobs.all",
-        "65535 packets at 10 per second take 6553 s, but the job timeout is 300 s. Scan fewer ports, or "
-        "raise the rate limit to 274.",
+        "4096 packets at 10 per second take 409 s, but the job timeout is 300 s. Scan fewer ports, or "
+        "raise the rate limit to 18.",
     )
 
 

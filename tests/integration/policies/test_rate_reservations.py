@@ -10,7 +10,13 @@ from runlane.db.connection import Pool
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.registry.policies import rate_limits
-from tests.support.registry.rate_limits import claim_shares, create_batches, request_batches, set_rate
+from tests.support.registry.rate_limits import (
+    claim_shares,
+    create_batches,
+    keep_port_ranges_whole,
+    request_batches,
+    set_rate,
+)
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = [
@@ -69,8 +75,9 @@ class StarvationHarness:
 
 
 @pytest.fixture
-async def harness(pool: Pool, workspace_id: UUID) -> StarvationHarness:
+async def harness(pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch) -> StarvationHarness:
     await set_rate(pool, workspace_id, RATE)
+    keep_port_ranges_whole(monkeypatch)
     await create_batches(pool, workspace_id, jobs=2, ports="1-65535")
     large = await pool.fetchval("UPDATE job_histories SET status = 'running', owner = 'w' RETURNING id")
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")

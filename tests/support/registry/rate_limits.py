@@ -2,6 +2,8 @@
 
 from uuid import UUID, uuid4
 
+import pytest
+
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
@@ -48,6 +50,12 @@ async def create_batches(
             await conn.execute("UPDATE jobs SET dispatch_id = $2 WHERE id = $1", row["id"], dispatch_id)
             dispatch_ids.append(dispatch_id)
     return dispatch_ids
+
+
+def keep_port_ranges_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let one `portprobe` job take all ports, so that it needs a large share as an nmap job does."""
+    for module in ("runlane.tools.workloads", "runlane.registry.jobs.port_jobs"):
+        monkeypatch.setattr(f"{module}.PORTS_PER_JOB", 65_535)
 
 
 async def set_rate(

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from runlane.probes import banners, netcheck, portprobe
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, EgressDenied
+from runlane.probes.job import BadInput, EgressDenied, ProbeOptions
 from runlane.probes.resolver import DnsLookupError
 from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
 from tests.support.ports import free_port
@@ -151,7 +151,7 @@ async def test_concurrency_limits_open_connections(monkeypatch: pytest.MonkeyPat
     now_open = max_open = 0
 
     class CountingEgress(Egress):
-        async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
+        async def connect_now(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
             nonlocal now_open, max_open
             now_open += 1
             max_open = max(max_open, now_open)
@@ -171,12 +171,12 @@ async def test_descriptor_exhaustion_is_retried(
     attempts = 0
 
     class ExhaustedEgress(Egress):
-        async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
+        async def connect_now(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
             nonlocal attempts
             attempts += 1
             if attempts == 1:
                 raise OSError(errno.EMFILE, "Too many open files")
-            return await super().connect(address, port, timeout_s)
+            return await super().connect_now(address, port, timeout_s)
 
     monkeypatch.setattr(portprobe, "Egress", ExhaustedEgress)
     async with greeting(b"hello") as port:
@@ -215,7 +215,7 @@ async def test_all_addresses_of_a_name_are_scanned() -> None:
 
 async def test_ports_that_time_out_are_inconclusive(monkeypatch: pytest.MonkeyPatch) -> None:
     class FilteringEgress(Egress):
-        async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
+        async def connect_now(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
             raise ConnectionRefusedError if port == 1 else TimeoutError
 
     monkeypatch.setattr(portprobe, "Egress", FilteringEgress)
@@ -223,7 +223,25 @@ async def test_ports_that_time_out_are_inconclusive(monkeypatch: pytest.MonkeyPa
     _, silent = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports="2-3")
 
     assert (partly.reachable, partly.coverage["inconclusive"]) == (True, "2-3")
+    assert (partly.reason, partly.error) == ("silent_ports", "2 of 3 ports did not respond.")
     assert (silent.reachable, silent.reason) == (False, "unreachable")
+
+
+async def test_job_that_runs_out_of_time_keeps_its_open_ports() -> None:
+    async with greeting(b"", "127.0.91.8") as port:
+        target = {"host": "127.0.91.8", "ports": f"{port}-65535", "rate_per_s": 1}
+        records, done = await run_job(portprobe.run_job, target, timeout_s=1)
+
+    assert [record["port"] for record in records] == [port]
+    assert (done.outcome, done.reason) == ("completed", "incomplete")
+    assert done.coverage["inconclusive"] == f"{port + 1}-65535"
+
+
+async def test_connection_that_a_busy_process_notices_late_is_not_a_timeout() -> None:
+    egress = Egress(ProbeOptions(60, allow=("127.0.0.0/8",)))
+    async with greeting(b"") as port:
+        with await egress.connect("127.0.0.1", port, timeout_s=0) as sock:
+            assert sock.getpeername()[1] == port
 
 
 async def test_printer_port_receives_no_data() -> None:

@@ -1,12 +1,16 @@
 """Probes and external programs stay within their job's share of a rate limit."""
 
 import asyncio
+from multiprocessing import get_context
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from runlane.core.rate import AddressSpacer
 from runlane.probes import webcrawl
-from runlane.probes.job import BadInput, parse_job
+from runlane.probes.egress import Egress
+from runlane.probes.job import BadInput, ProbeOptions, parse_job
 from runlane.tools.adapters import naabu, nmap, nuclei
 from runlane.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
@@ -41,6 +45,29 @@ async def test_concurrent_jobs_stay_within_the_sum_of_their_shares() -> None:
     # Token bucket bound: the combined rate, plus a burst of one request per job.
     for number, moment in enumerate(arrivals, start=1):
         assert number <= sum(shares) * (moment - started) + len(shares) + 1e-6
+
+
+def test_default_rate_of_an_address_is_shared_with_forked_processes() -> None:
+    spacer = AddressSpacer()
+    child = get_context("fork").Process(target=spacer.wait_s, args=("192.0.2.1", 0.1, 100.0))
+    child.start()
+    child.join()
+
+    assert spacer.wait_s("192.0.2.1", 0.1, 100.0) == 10 - spacer.BURST_S
+    assert min(spacer.wait_s(other, 0.1, 100.0) for other in ("192.0.2.2", "192.0.2.3")) == 0
+
+
+async def test_jobs_without_a_limit_share_the_rate_of_their_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runlane.probes.egress._ADDRESS_SPACER", AddressSpacer())
+    first, second = (Egress(ProbeOptions(60), address_rate_per_s=1) for _ in range(2))
+
+    with patch("asyncio.sleep") as sleep:
+        for _ in range(100):
+            await first.pace("192.0.2.9")
+        sleep.reset_mock()
+        await second.pace("192.0.2.9")
+
+    sleep.assert_awaited_once()
 
 
 @pytest.mark.parametrize("rate", [0, -1, "5", True, 1.5])

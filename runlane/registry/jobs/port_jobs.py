@@ -1,0 +1,76 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The division of a port scan into jobs: one per IP address and range of ports.
+
+Assets with the same address share a job. It belongs to the first of them, and `spec.shared_with` lists the
+IDs of the others, to which the inventory merge copies the result.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from runlane.db.connection import Connection, Record
+from runlane.registry.policies import exclusions
+from runlane.tools.portlists import format_ports, parse_ports
+from runlane.tools.workloads import PORTS_PER_JOB
+
+Subject: TypeAlias = dict[str, Any]
+"""The columns of a job that is about to be created."""
+
+MAX_SHARING_ASSETS: Final = 5_000
+MAX_SHARING_TARGETS: Final = 250
+"""Targets per job. Its merge takes an advisory lock on each, and PostgreSQL's lock table is small."""
+_MAX_BATCHED_TARGETS: Final = 10
+"""A job with more targets gets a batch of its own, because a batch is merged in one transaction."""
+
+# A job obeys only its own target's policies, and an excluded name must neither block nor receive a scan.
+_RESTRICTIONS: Final = f"""
+SELECT CASE WHEN {exclusions.is_excluded_sql("j")} THEN j.asset_id
+            WHEN j.target_id IN (SELECT target_id FROM exclusions WHERE workspace_id = $1
+                                 UNION SELECT target_id FROM rates WHERE workspace_id = $1
+                                 UNION SELECT target_id FROM blackout_windows WHERE workspace_id = $1)
+            THEN j.target_id END
+FROM (SELECT $1::uuid AS workspace_id, $2::uuid AS run_id, *
+      FROM unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::jsonb[])
+        WITH ORDINALITY AS u (asset_id, target_id, network_id, spec, position)) j
+ORDER BY j.position
+"""
+
+
+async def share_addresses(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
+    """Combine the subjects that have the same address, internal network and policies."""
+    columns = ([each[name] for each in subjects] for name in ("asset_id", "target_id", "network_id", "spec"))
+    restrictions = await conn.fetch(_RESTRICTIONS, step["workspace_id"], step["run_id"], *columns)
+    jobs: list[Subject] = []
+    latest: dict[object, Subject] = {}
+    for subject, (restriction,) in zip(subjects, restrictions, strict=True):
+        key = (subject["spec"]["address"] or subject["asset_id"], subject["network_id"], restriction)
+        job = latest.get(key)
+        if job is None or len(job["targets"]) == MAX_SHARING_TARGETS:
+            latest[key] = subject | {"targets": {subject["target_id"]}}
+            jobs.append(latest[key])
+        else:
+            job["spec"].setdefault("shared_with", []).append(str(subject["asset_id"]))
+            job["targets"].add(subject["target_id"])
+            job["isolated"] = len(job["targets"]) > _MAX_BATCHED_TARGETS
+    return jobs
+
+
+def split_ports(subjects: list[Subject], config: Mapping[str, object]) -> list[Subject]:
+    """Give each subject one job per `PORTS_PER_JOB` of the step's ports, named in `spec.ports`.
+
+    Each such job gets a batch of its own, so that it is stored as it ends and a crash repeats few of them.
+    """
+    ports = parse_ports(config.get("ports"))
+    if len(ports) <= PORTS_PER_JOB:
+        return subjects
+    parts = [format_ports(ports[at : at + PORTS_PER_JOB]) for at in range(0, len(ports), PORTS_PER_JOB)]
+    return [
+        dict(
+            subject,
+            ordinal=subject.get("ordinal", 0) * len(parts) + number,
+            spec=subject["spec"] | {"ports": part},
+            isolated=True,
+        )
+        for number, part in enumerate(parts)
+        for subject in subjects
+    ]
