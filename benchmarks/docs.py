@@ -10,6 +10,7 @@ from benchmarks import publishing, scaling, throughput
 from benchmarks.peers import rendering
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
+from benchmarks.scan import rendering as scan_rendering
 from tests.support.paths import ROOT
 
 CHART: Final = ROOT / "docs" / "images" / "peers.svg"
@@ -45,6 +46,8 @@ def _lists(document: Document) -> str:
 
 
 _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
+    Section(ROOT / "README.md", "scan"): ("scan", scan_rendering.estate_table),
+    Section(README, "scan"): ("scan", scan_rendering.tables),
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "throughput"): ("bench", _throughput),
     Section(README, "latency"): ("bench", partial(_bounds, parts=("latency",))),
