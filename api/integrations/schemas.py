@@ -25,7 +25,7 @@ def _reject_unstorable(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
 
 def _reject_none(severity: Severity) -> Severity:
     if severity is Severity.NONE:
-        raise ValueError("Events of severity 'none' are never delivered. Use 'info' or higher.")
+        raise ValueError("The minimum severity cannot be 'none'. Use 'info' to include routine events.")
     return severity
 
 
@@ -41,7 +41,7 @@ Events = Annotated[
     list[Annotated[Printable, StringConstraints(min_length=1, max_length=80)]],
     Field(
         max_length=MAX_ENTRIES,
-        description="Event types or patterns such as `asset.*`. Empty selects all deliverable events.",
+        description="Event types or patterns such as `asset.*`. Empty selects the outbound events.",
         examples=[["vulnerability.*", "workflow.run.failed"]],
     ),
 ]

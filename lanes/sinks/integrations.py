@@ -3,18 +3,13 @@
 A Temporal workflow sends the queued events later.
 """
 
-from collections.abc import Mapping, Sequence
-from functools import partial
-from uuid import UUID
+from collections.abc import Sequence
 
 from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
-from runlane.events.digests import get_severity
-from runlane.events.outbound import outbound_body
-from runlane.integrations import deliveries
-from runlane.integrations.deliveries import OutboundEvent
-from runlane.integrations.model import is_deliverable
+from runlane.events.policy import is_deliverable
+from runlane.integrations import deliveries, fan_out
 
 
 class IntegrationsSink(Sink):
@@ -29,26 +24,4 @@ class IntegrationsSink(Sink):
         return [e for e in events if (start := since.get(e.envelope.workspace_id)) and e.time >= start]
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        await deliveries.enqueue_deliveries(conn, [_to_outbound_event(event) for event in events])
-
-
-def _to_outbound_event(event: BusEvent) -> OutboundEvent:
-    envelope = event.envelope
-    return OutboundEvent(
-        workspace_id=envelope.workspace_id,
-        event_id=envelope.id,
-        type=envelope.type,
-        subject=envelope.subject,
-        sequence=event.sequence,
-        severity=get_severity(envelope.type, envelope.data),
-        run_id=_parse_run_id(envelope.data),
-        is_bulk="cause" in envelope.attributes,
-        build_body=partial(outbound_body, event),
-    )
-
-
-def _parse_run_id(data: Mapping[str, object]) -> UUID | None:
-    try:
-        return UUID(str(data["run_id"]))
-    except (KeyError, ValueError):
-        return None
+        await fan_out.enqueue_or_defer(conn, events)

@@ -1,6 +1,6 @@
 """Rules for an event's severity, and for combining similar events into one summary message (a digest).
 
-The rules apply both to users' notifications and to integrations such as Slack. Events are similar if they
+The rules apply both to users' notifications and to chat integrations. Events are similar if they
 have the same type and belong to the same run. In each time window, the first few similar events are sent
 individually. The rest are sent as one digest, which has the severity of its most severe event.
 

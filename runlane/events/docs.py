@@ -9,15 +9,15 @@ from runlane.core.errors import Defect
 from runlane.events.catalog import LEAVES
 from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
-from runlane.events.policy import Lane, Severity, is_subscribed
+from runlane.events.policy import Lane, Severity, is_deliverable, is_subscribed
 
 _HEAD: Final = """# Events
 
 Generated from `runlane/events/catalog.py` by `runlane docs`. Do not edit.
 
 Every event is a CloudEvents 1.0 entry of the stream `oasm:events`, with source `oasm://core-api` and schema
-version {version}. Events with severity `none` never create notifications. Only outbound events are delivered
-to integrations.
+version {version}. Events with severity `none` never create notifications. Integrations receive outbound
+events by default, and those marked "on request" if their event filter selects them.
 """
 
 
@@ -39,7 +39,7 @@ def render_events() -> str:
 def _render_row(leaf: Leaf[Payload]) -> str:
     lanes = ", ".join(lane for lane in Lane if is_subscribed(lane, leaf.name) and _sink_accepts(lane, leaf))
     persist = "yes" if leaf.policy.persist else "no"
-    outbound = "yes" if leaf.is_outbound else "no"
+    outbound = "yes" if leaf.is_outbound else "on request" if is_deliverable(leaf.name) else "no"
     return (
         f"| {leaf.name} | {persist} | {leaf.policy.severity} | {outbound} "
         f"| {lanes or '-'} | {leaf.payload.__name__} | `{leaf.producer}` |"
@@ -55,7 +55,7 @@ def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
         return leaf.policy.persist
     if lane is Lane.NOTIFICATIONS:
         return leaf.policy.severity is not Severity.NONE
-    return leaf.is_outbound or lane is not Lane.INTEGRATIONS
+    return is_deliverable(leaf.name) or lane is not Lane.INTEGRATIONS
 
 
 def _render_payload(payload: type[Payload]) -> list[str]:

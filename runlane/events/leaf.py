@@ -33,7 +33,7 @@ class Leaf(Generic[PayloadT]):
     payload: type[PayloadT]
     policy: EventPolicy
     producer: str  # The module that publishes the event.
-    is_outbound: bool = False  # Integrations may deliver it to external systems.
+    is_outbound: bool = False  # Integrations without an event filter receive it.
 
 
 @dataclass(frozen=True, slots=True)

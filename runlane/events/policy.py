@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Severity(StrEnum):
-    """The notification severity of an event. Events with `NONE` are not sent to people or integrations."""
+    """The notification severity of an event. Events with `NONE` create no notifications."""
 
     NONE = "none"
     INFO = "info"
@@ -56,6 +56,19 @@ Source: event bridge specification, "Lanes".
 def is_subscribed(lane: Lane, event_type: str) -> bool:
     domains = SUBSCRIPTIONS[lane]
     return domains is None or event_type.partition(".")[0] in domains
+
+
+_CAUSED_BY_DELIVERIES: Final = (
+    "integration.delivery.",
+    "integration.endpoint.",
+    "integration.sync.",
+    "integration.ticket.",
+)
+
+
+def is_deliverable(event_type: str) -> bool:
+    """Return whether integrations may receive an event type. Those caused by deliveries would loop."""
+    return is_subscribed(Lane.INTEGRATIONS, event_type) and not event_type.startswith(_CAUSED_BY_DELIVERIES)
 
 
 AUDIT_ACTIONS: Final = frozenset(

@@ -10,9 +10,10 @@ schedules its own next start before it ends. It holds the row lock while doing s
 new delivery.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import cache, cached_property
 from typing import Final
 from uuid import UUID
 
@@ -23,14 +24,15 @@ from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import deliveries, integrations
-from runlane.events import Severity
+from runlane.events import BusEvent, Severity
 from runlane.events.digests import DIGEST_WINDOW, SEVERITY_ORDER, count_individual, severities_from
+from runlane.events.outbound import outbound_body
 from runlane.integrations.model import (
-    TICKET_KINDS,
+    CHAT_KINDS,
     DeliveryState,
     IntegrationKind,
-    matches_filter,
-    supports_event,
+    get_delivery_severity,
+    is_selected,
 )
 
 OVERDUE_AFTER: Final = timedelta(minutes=1)
@@ -42,23 +44,35 @@ DIGEST_MARGIN: Final = timedelta(seconds=5)
 DISABLED_REASON: Final = "The integration was disabled."
 
 
-@dataclass(frozen=True, slots=True)
 class OutboundEvent:
     """An event to send to integrations. `is_bulk` is true if one user action caused many such events."""
 
-    workspace_id: UUID
-    event_id: UUID
-    type: str
-    subject: str
-    sequence: int
-    severity: Severity
-    run_id: UUID | None
-    is_bulk: bool
-    build_body: Callable[[], Mapping[str, object]]  # Deferred, because most events have no subscriber.
+    def __init__(self, event: BusEvent) -> None:
+        envelope = event.envelope
+        self._event = event
+        self.workspace_id = envelope.workspace_id
+        self.event_id = envelope.id
+        self.type = envelope.type
+        self.subject = envelope.subject
+        self.sequence = event.sequence
+        self.time = event.time
+        self.severity = get_delivery_severity(envelope.type, envelope.data)
+        self.is_bulk = "cause" in envelope.attributes
+
+    @cached_property
+    def run_id(self) -> UUID | None:
+        try:
+            return UUID(str(self._event.envelope.data["run_id"]))
+        except (KeyError, ValueError):
+            return None
+
+    @cached_property
+    def body(self) -> str:
+        return encode_json(outbound_body(self._event))
 
 
 @dataclass(frozen=True, slots=True)
-class _Subscriber:
+class Subscriber:
     """An integration that may receive events, with its event filter and status."""
 
     id: UUID
@@ -68,14 +82,7 @@ class _Subscriber:
     min_severity: Severity
     status: str
     version: int
-
-    def matches(self, event: OutboundEvent) -> bool:
-        return (
-            self.workspace_id == event.workspace_id
-            and supports_event(self.kind, event.type)
-            and event.severity in severities_from(self.min_severity)
-            and (not self.events or any(matches_filter(entry, event.type) for entry in self.events))
-        )
+    created_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,16 +92,16 @@ class _Draft:
     `digest` and `due_at` are set only for a summary of several events, which is sent after a delay.
     """
 
-    subscriber: _Subscriber
+    subscriber: Subscriber
     events: list[OutboundEvent]
     digest: str | None = None
     due_at: datetime | None = None
 
 
-_LOCK_INTEGRATIONS: Final = """
-SELECT id, workspace_id, kind, events, min_severity, status, version FROM integrations
+_SUBSCRIBERS: Final = """
+SELECT id, workspace_id, kind, events, min_severity, status, version, created_at FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
-ORDER BY id FOR NO KEY UPDATE
+ORDER BY id
 """
 
 _SUBSCRIPTION_STARTS: Final = """
@@ -163,32 +170,55 @@ async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UU
     return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
 
 
+async def find_subscribers(
+    conn: Connection, events: Sequence[OutboundEvent], *, lock: bool = False
+) -> dict[OutboundEvent, list[Subscriber]]:
+    """Return the integrations that receive each event. Events that none receives are omitted."""
+    statement = f"{_SUBSCRIBERS} FOR NO KEY UPDATE" if lock else _SUBSCRIBERS
+    workspace_ids = list({event.workspace_id for event in events})
+    subscribers = await query.fetch_all(conn, statement, Subscriber, workspace_ids)
+
+    @cache
+    def select(workspace_id: UUID, event_type: str, severity: Severity) -> list[Subscriber]:
+        return [
+            each
+            for each in subscribers
+            if each.workspace_id == workspace_id
+            and severity in severities_from(each.min_severity)
+            and is_selected(each.kind, each.events, event_type)
+        ]
+
+    matches = {}
+    for event in events:
+        selected = select(event.workspace_id, event.type, event.severity)
+        if found := [each for each in selected if each.created_at <= event.time]:
+            matches[event] = found
+    return matches
+
+
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
     """For each event, queue one message (delivery) per integration that subscribes to the event.
 
     This also schedules the Temporal workflows that send the messages.
 
-    When many similar events arrive, they are combined into one summary message (a digest). The digest has the
+    For a chat, many similar events are combined into one summary message (a digest). The digest has the
     id of the first of these events, and shows the most severe one.
     """
-    workspace_ids = list({event.workspace_id for event in events})
-    subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
-    events = [event for event in events if any(subscriber.matches(event) for subscriber in subscribers)]
-    if not events:
+    matches = await find_subscribers(conn, events, lock=True)
+    if not matches:
         return
-    windows = await _assign_digest_windows(conn, events)
+    chats = {each.id for found in matches.values() for each in found if each.kind in CHAT_KINDS}
+    for_chats = [event for event, found in matches.items() if any(each.id in chats for each in found)]
+    windows = await _assign_digest_windows(conn, for_chats) if chats else {}
     existing = set()
     if windows:
-        integration_ids = [subscriber.id for subscriber in subscribers]
-        existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, integration_ids, list(windows))))
+        existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, list(chats), list(windows))))
     individual: list[_Draft] = []
     digests: dict[tuple[UUID, str], _Draft] = {}
-    for event in events:
+    for event, subscribers in matches.items():
         started_at = windows.get(event.event_id)
         for subscriber in subscribers:
-            if not subscriber.matches(event):
-                continue
-            if started_at is None or subscriber.kind in TICKET_KINDS:  # each finding needs its own ticket
+            if started_at is None or subscriber.id not in chats:
                 individual.append(_Draft(subscriber, [event]))
             elif (subscriber.id, event.event_id) not in existing:
                 # The version keeps new events out of a digest that was skipped by disabling.
@@ -346,7 +376,7 @@ def _to_values(draft: _Draft) -> tuple[object, ...]:
         most_severe.severity,
         most_severe.subject,
         first.sequence,
-        encode_json(most_severe.build_body()),
+        most_severe.body,
         draft.digest,
         len(draft.events),
         draft.due_at,

@@ -3,13 +3,15 @@
 Source: event bridge specification, "Lanes" and "What leaves the platform"; Standard Webhooks.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
 from runlane.events import EVENT_POLICY, Severity, find_leaf
+from runlane.events.digests import get_severity
+from runlane.events.policy import is_deliverable
 
 
 class IntegrationKind(StrEnum):
@@ -51,16 +53,10 @@ TEST_EVENT: Final = "integration.test"
 TICKET_KINDS: Final = frozenset({IntegrationKind.GITHUB, IntegrationKind.JIRA, IntegrationKind.LINEAR})
 """The kinds that keep one ticket per finding and receive only vulnerability events."""
 
-_FINDING_PREFIX: Final = "vulnerability."
+CHAT_KINDS: Final = frozenset({IntegrationKind.SLACK, IntegrationKind.TELEGRAM})
+"""The kinds that people read. Only these receive a burst of events as a digest."""
 
-_EXCLUDED_PREFIXES: Final = (
-    "integration.delivery.",
-    "integration.endpoint.",
-    "integration.sync.",
-    "integration.ticket.",
-)
-_EXCLUDED_DOMAINS: Final = frozenset({"notification", "dead_letter"})
-"""Events that deliveries cause are never delivered, or a failing endpoint would create a feedback loop."""
+_FINDING_PREFIX: Final = "vulnerability."
 
 RETRY_DELAYS: Final = (
     timedelta(seconds=5),
@@ -96,19 +92,31 @@ DISABLE_AFTER: Final = timedelta(days=5)
 """An integration that has failed continuously for this long is disabled."""
 
 
-def is_deliverable(event_type: str) -> bool:
-    """Return whether events of this type may be sent to integrations."""
+def list_selected_types(kind: IntegrationKind, entries: Collection[str]) -> list[str]:
+    """Return the event types that an integration's event filter selects."""
+    return [name for name in EVENT_POLICY if is_selected(kind, entries, name)]
+
+
+def is_selected(kind: IntegrationKind, entries: Collection[str], event_type: str) -> bool:
+    """Return whether an integration with this event filter receives an event type.
+
+    An empty filter selects the outbound types. Routine events, such as `job.completed`, must be asked for: by
+    name or, unless the integration is a chat, by a pattern.
+    """
     leaf = find_leaf(event_type)
-    if leaf is None or not leaf.is_outbound or leaf.policy.severity is Severity.NONE:
+    if leaf is None or not is_deliverable(event_type) or not supports_event(kind, event_type):
         return False
-    return (
-        not event_type.startswith(_EXCLUDED_PREFIXES)
-        and event_type.partition(".")[0] not in _EXCLUDED_DOMAINS
-    )
+    if not entries:
+        return leaf.is_outbound
+    if kind in CHAT_KINDS and not leaf.is_outbound:
+        return event_type in entries
+    return any(matches_filter(entry, event_type) for entry in entries)
 
 
-def list_deliverable_types(kind: IntegrationKind) -> list[str]:
-    return [name for name in EVENT_POLICY if is_deliverable(name) and supports_event(kind, name)]
+def get_delivery_severity(event_type: str, data: Mapping[str, object]) -> Severity:
+    """Return the severity that an integration's minimum applies to. Routine events count as `info`."""
+    severity = get_severity(event_type, data)
+    return Severity.INFO if severity is Severity.NONE else severity
 
 
 def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[str, str]:
@@ -117,11 +125,10 @@ def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[st
     An entry is useless if it matches none of the event types that this kind of integration can receive.
     Returns error messages keyed by the entry's position, such as `events.0`.
     """
-    deliverable = list_deliverable_types(kind)
     return {
         f"events.{number}": f"{entry!r} matches no event that a {kind} integration receives."
         for number, entry in enumerate(types)
-        if not any(matches_filter(entry, name) for name in deliverable)
+        if not list_selected_types(kind, [entry])
     }
 
 

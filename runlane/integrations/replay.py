@@ -25,15 +25,16 @@ from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import deliveries, delivery_attempts, integrations
-from runlane.events import EVENT_POLICY, BusEvent, Envelope, Severity
-from runlane.events.digests import get_severity, severities_from
+from runlane.events import BusEvent, Envelope, Severity
+from runlane.events.digests import severities_from
 from runlane.events.outbound import outbound_body
 from runlane.integrations.deliveries import schedule_senders
 from runlane.integrations.model import (
     TEST_EVENT,
     DeliveryOutcome,
     DeliveryState,
-    list_deliverable_types,
+    get_delivery_severity,
+    list_selected_types,
     matches_filter,
 )
 from runlane.integrations.secrets import IntegrationRef
@@ -261,16 +262,15 @@ async def backfill(
         )
         raise Invalid(detail, code="integration.time", fields={"since": detail})
     check_event_filter(integration.kind, filters.types)
-    types = list_deliverable_types(integration.kind)
-    for entries in (integration.events, filters.types):
-        if entries:
-            types = [name for name in types if any(matches_filter(entry, name) for entry in entries)]
+    types = list_selected_types(integration.kind, integration.events)
+    if filters.types:
+        types = [name for name in types if any(matches_filter(entry, name) for entry in filters.types)]
     rows = await conn.fetch(
         _PAST_EVENTS,
         ref.workspace_id,
         ref.integration_id,
         types,
-        [EVENT_POLICY[name].severity for name in types],
+        [get_delivery_severity(name, {}) for name in types],
         severities_from(integration.min_severity),
         filters.since,
         until,
@@ -335,4 +335,4 @@ def _to_delivery_values(row: Record) -> tuple[object, ...]:
     attributes = {name: str(value) for name, value in attributes.items()}
     envelope = Envelope(event_id, event_type, workspace_id, subject, data, attributes)
     body = encode_json(outbound_body(BusEvent(envelope, sequence, occurred_at)))
-    return event_id, event_type, get_severity(event_type, data), subject, sequence, body
+    return event_id, event_type, get_delivery_severity(event_type, data), subject, sequence, body

@@ -42,7 +42,8 @@ _IS_LIVE: Final = integrations.c.deleted_at.is_(None)
 class NewIntegration:
     """The settings of an integration to create.
 
-    `events` lists the event types to send, or patterns such as `asset.*`. An empty list selects all types.
+    `events` lists the event types to send, or patterns such as `asset.*`. An empty list selects the
+    outbound types.
     """
 
     workspace_id: UUID

@@ -17,7 +17,7 @@ from runlane.bus.checkpoints import get_bus_status
 from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
 from runlane.events.digests import get_severity, severities_from
-from runlane.integrations.model import is_deliverable, matches_filter
+from runlane.integrations.model import IntegrationKind, is_selected
 from runlane.notifications.model import (
     DEFAULT_MIN_SEVERITY,
     Audience,
@@ -154,11 +154,7 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
         if is_relevant[Lane.NOTIFICATIONS] and event.sequence > start_seqs[Lane.NOTIFICATIONS]:
             effects.notified.update(_expected_notifications(event, audiences[envelope.workspace_id]))
         tenant = by_id.get(envelope.workspace_id)
-        if (
-            tenant
-            and is_deliverable(envelope.type)
-            and any(matches_filter(pattern, envelope.type) for pattern in tenant.listens_to)
-        ):
+        if tenant and is_selected(IntegrationKind.WEBHOOK, tenant.listens_to, envelope.type):
             effects.delivered[tenant.integration_id, envelope.type] += 1
     return effects
 

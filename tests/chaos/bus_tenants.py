@@ -106,7 +106,7 @@ async def _populate(
     conn: Connection, platform: Platform, webhooks: WebhookLog, workspace_id: UUID, number: int
 ) -> Tenant:
     domain = f"chaos{number}.test"
-    listens_to = (*LISTENS_TO, "job.*") if number == VERBOSE_TENANT else LISTENS_TO
+    listens_to = (*LISTENS_TO, "job.cancelled", "job.failed") if number == VERBOSE_TENANT else LISTENS_TO
     request = NewIntegration(
         workspace_id,
         IntegrationKind.WEBHOOK,

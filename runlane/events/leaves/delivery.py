@@ -1,8 +1,7 @@
 """Event types for notifications, integrations and dead letters (events that a consumer gave up on).
 
 Events about failed deliveries are not sent to integrations, because sending them could fail too and cause an
-endless loop. The exception is `integration.sync.failed`. It cannot cause a loop, because it reports only
-failures to deliver a vulnerability finding.
+endless loop.
 """
 
 from typing import Final
@@ -42,7 +41,7 @@ class _IntegrationSync(Branch):
         "integration.sync.completed", delivery.IntegrationDelivered, Severity.NONE, _SENDER
     )
     failed: Final = transient(
-        "integration.sync.failed", delivery.IntegrationDeliveryFailed, Severity.MEDIUM, _SENDER, outbound=True
+        "integration.sync.failed", delivery.IntegrationDeliveryFailed, Severity.MEDIUM, _SENDER
     )
 
 
@@ -63,7 +62,7 @@ class _IntegrationEndpoint(Branch):
 
 class _IntegrationTicket(Branch):
     created: Final = transient(
-        "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _SENDER, outbound=True
+        "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _SENDER
     )
     updated: Final = transient(
         "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, _SENDER

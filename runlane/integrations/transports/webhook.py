@@ -73,8 +73,7 @@ class WebhookTransport(BaseTransport[WebhookConfig, WebhookSecrets]):
             raise DeliveryRejected("The webhook has no signing key. Rotate its key to create one.")
         body = orjson.dumps(message.body)
         headers = {name.removeprefix(HEADER_PREFIX): value for name, value in secrets.root.items()}
-        # These let a receiver order events and recognize digests.
-        headers |= {"runlane-sequence": str(message.sequence), "runlane-events": str(message.digest_count)}
+        headers["runlane-sequence"] = str(message.sequence)
         if traceparent := tracing.current_traceparent():
             headers = {name: value for name, value in headers.items() if name.lower() != "traceparent"}
             headers["traceparent"] = traceparent

@@ -287,7 +287,7 @@ async def test_transport_crash_only_fails_one_attempt(delivery_harness: Delivery
 async def test_sender_is_scheduled_again_only_for_an_earlier_due_time(
     delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hook = await delivery_harness.add_webhook(UNREACHABLE_URL)
+    hook = await delivery_harness.add_chat(UNREACHABLE_URL)
     await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id, cause="run"))
     await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
     await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))

@@ -1,4 +1,4 @@
-"""Digests, which combine many events of one type and run into one delivery."""
+"""Digests, which combine many events of one type and run into one chat message."""
 
 from uuid import UUID, uuid4
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 async def test_events_above_the_threshold_become_one_digest(
     delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hook, run_id = await delivery_harness.add_webhook(UNREACHABLE_URL), uuid4()
+    hook, run_id = await delivery_harness.add_chat(UNREACHABLE_URL), uuid4()
     for _ in range(5):
         await delivery_harness.enqueue(
             *(cancelled(delivery_harness.workspace_id, run_id) for _ in range(100))
@@ -49,7 +49,7 @@ async def test_events_above_the_threshold_become_one_digest(
 async def test_each_run_has_its_own_digest_showing_its_most_severe_finding(
     delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hook, runs = await delivery_harness.add_webhook(UNREACHABLE_URL), (uuid4(), uuid4())
+    hook, runs = await delivery_harness.add_chat(UNREACHABLE_URL), (uuid4(), uuid4())
     followed: dict[UUID, tuple[FindingSeverity, ...]] = {
         runs[0]: ("low", "critical", "medium"),
         runs[1]: ("medium", "low"),
@@ -77,7 +77,7 @@ async def test_each_run_has_its_own_digest_showing_its_most_severe_finding(
 
 
 async def test_ticket_integrations_get_no_digests(delivery_harness: DeliveryHarness, pool: Pool) -> None:
-    tracker = await delivery_harness.add_webhook(UNREACHABLE_URL)
+    tracker = await delivery_harness.add_chat(UNREACHABLE_URL)
     await pool.execute("UPDATE integrations SET kind = 'github' WHERE id = $1", tracker)
 
     await delivery_harness.enqueue(
@@ -89,7 +89,7 @@ async def test_ticket_integrations_get_no_digests(delivery_harness: DeliveryHarn
 
 async def test_bulk_action_becomes_a_digest_from_the_first_event(delivery_harness: DeliveryHarness) -> None:
     async with receiver(respond_with(200)) as server:
-        hook, run_id = await delivery_harness.add_webhook(server.url), uuid4()
+        hook, run_id = await delivery_harness.add_chat(server.url), uuid4()
         await delivery_harness.enqueue(
             *(cancelled(delivery_harness.workspace_id, run_id, cause="run") for _ in range(30))
         )
@@ -99,7 +99,7 @@ async def test_bulk_action_becomes_a_digest_from_the_first_event(delivery_harnes
         assert await delivery_harness.deliver(hook) == 1
 
     [request] = server.received
-    assert request.headers["runlane-events"] == "30"
+    assert "30 × Job cancelled" in request.body.decode()
 
 
 async def test_digest_excludes_backfilled_events(delivery_harness: DeliveryHarness, pool: Pool) -> None:
@@ -107,8 +107,8 @@ async def test_digest_excludes_backfilled_events(delivery_harness: DeliveryHarne
     old = [cancelled(delivery_harness.workspace_id, run_id) for _ in range(DIGEST_THRESHOLD + 5)]
     await sequence_events(pool, old)
     hook, other = (
-        await delivery_harness.add_webhook(UNREACHABLE_URL),
-        await delivery_harness.add_webhook(UNREACHABLE_URL),
+        await delivery_harness.add_chat(UNREACHABLE_URL),
+        await delivery_harness.add_chat(UNREACHABLE_URL),
     )
     past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"))
     async with pool.acquire() as conn, conn.transaction():
@@ -129,7 +129,7 @@ async def test_reenabled_integration_starts_a_new_digest(
     delivery_harness: DeliveryHarness,
 ) -> None:
     async with receiver(respond_with(200)) as server:
-        hook, run_id = await delivery_harness.add_webhook(server.url), uuid4()
+        hook, run_id = await delivery_harness.add_chat(server.url), uuid4()
         for toggle in (integration_service.disable_integration, integration_service.enable_integration):
             await delivery_harness.enqueue(
                 *(cancelled(delivery_harness.workspace_id, run_id, cause="run") for _ in range(10))
@@ -142,13 +142,14 @@ async def test_reenabled_integration_starts_a_new_digest(
         await delivery_harness.make_due(hook)
         await delivery_harness.deliver(hook)
 
-    assert [request.headers["runlane-events"] for request in server.received] == ["7"]
+    [request] = server.received
+    assert '"7 × Job cancelled' in request.body.decode()
 
 
 async def test_existing_deliveries_are_looked_up_by_the_unique_index(
     delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hooks = [await delivery_harness.add_webhook(UNREACHABLE_URL) for _ in range(5)]
+    hooks = [await delivery_harness.add_chat(UNREACHABLE_URL) for _ in range(5)]
     await pool.execute(
         """INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body)
            SELECT $1, hook, gen_random_uuid(), 'job.cancelled', 'job/x', n, '{}'

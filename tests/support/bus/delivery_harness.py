@@ -108,6 +108,13 @@ class DeliveryHarness:
             )
         )
 
+    async def add_chat(self, url: str) -> UUID:
+        """Create a Slack integration and return its id."""
+        name = f"chat {uuid4()}"
+        return await self._create(
+            NewIntegration(self.workspace_id, IntegrationKind.SLACK, name, {}, {"url": url})
+        )
+
     async def add_integration(
         self, kind: IntegrationKind, config: Mapping[str, object], secrets: Mapping[str, str]
     ) -> UUID:

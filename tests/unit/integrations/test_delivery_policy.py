@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from runlane.events import LEAVES, Severity
 from runlane.events.digests import get_severity, severities_from
+from runlane.events.policy import is_deliverable
 from runlane.integrations.model import (
     BREAKER_THRESHOLD,
     DISABLE_AFTER,
@@ -22,7 +23,7 @@ from runlane.integrations.model import (
     clamp_retry_after,
     classify_status,
     find_filter_errors,
-    is_deliverable,
+    list_selected_types,
     matches_filter,
     next_retry_delay,
     should_disable,
@@ -38,13 +39,31 @@ def test_events_caused_by_deliveries_are_not_deliverable() -> None:
     assert not [name for name in loops if is_deliverable(name)]
 
 
-def test_only_outbound_events_with_a_severity_are_deliverable() -> None:
-    deliverable = {name for name in LEAVES if is_deliverable(name)}
+def test_empty_filter_selects_only_outbound_events_with_a_severity() -> None:
+    deliverable = set(list_selected_types(IntegrationKind.WEBHOOK, []))
 
     assert {"vulnerability.detected", "workflow.run.failed", "integration.connected"} <= deliverable
     assert all(
         LEAVES[name].is_outbound and LEAVES[name].policy.severity != Severity.NONE for name in deliverable
     )
+
+
+@pytest.mark.parametrize("kind", [IntegrationKind.WEBHOOK, IntegrationKind.SLACK])
+@pytest.mark.parametrize("name", ["job.completed", "work_item.done", "asset.url.discovered"])
+def test_routine_event_can_be_selected_by_name(kind: IntegrationKind, name: str) -> None:
+    assert list_selected_types(kind, [name]) == [name]
+    assert not find_filter_errors(kind, [name])
+
+
+def test_pattern_selects_routine_events_for_webhooks_but_not_for_chats() -> None:
+    jobs = [name for name in LEAVES if name.startswith("job.")]
+
+    assert list_selected_types(IntegrationKind.WEBHOOK, ["job.*"]) == jobs
+    assert set(list_selected_types(IntegrationKind.SLACK, ["job.*"])) == {
+        "job.failed",
+        "job.cancelled",
+        "job.reset_stuck",
+    }
 
 
 def test_finding_events_use_the_severity_of_the_finding() -> None:
