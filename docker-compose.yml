@@ -347,8 +347,6 @@ services:
     depends_on:
       migrate:
         condition: service_completed_successfully
-      temporal-namespace:
-        condition: service_completed_successfully
 
   worker-scan:
     <<: *product

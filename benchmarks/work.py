@@ -29,7 +29,7 @@ ROUNDS: Final = 5
 BARE_ROUNDS: Final = 3
 WARM_UP_ITEMS: Final = 2_000
 WARM_UP_PACED_ITEMS: Final = 200
-PROCESSES: Final = ("api", "core", "lanes", "work")
+PROCESSES: Final = ("api", "lanes", "work")
 
 
 @dataclass(frozen=True, slots=True)

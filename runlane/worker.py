@@ -6,7 +6,7 @@ runs periodic maintenance and sends events to integrations.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from importlib.metadata import version
 from typing import TypeVar
@@ -217,6 +217,18 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
         await _serve(worker, pool, stop, "deliveries")
 
 
+def monitor_database(pool: Pool) -> AbstractContextManager[None]:
+    """Make this process's readiness check require that `pool` can write, until the `with` block ends."""
+
+    async def check() -> list[str]:
+        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
+            return []  # Busy. The watchdog closes connections that are dead.
+        async with pool.acquire() as conn:
+            return [] if await is_writable(conn) else ["postgresql.read_only"]
+
+    return health.register_check("postgresql", check)
+
+
 @contextmanager
 def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
     """Include a Temporal worker in this process's readiness check, until the `with` block ends.
@@ -224,19 +236,13 @@ def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
     The check passes only while the worker keeps polling and can reach both PostgreSQL and Temporal.
     """
 
-    async def check_database() -> list[str]:
-        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
-            return []  # Busy. The watchdog closes connections that are dead.
-        async with pool.acquire() as conn:
-            return [] if await is_writable(conn) else ["postgresql.read_only"]
-
     async def check_temporal() -> list[str]:
         timeout = timedelta(seconds=health.CHECK_TIMEOUT_S)
         await worker.client.workflow_service.get_system_info(GetSystemInfoRequest(), timeout=timeout)
         return []
 
     with (
-        health.register_check("postgresql", check_database),
+        monitor_database(pool),
         health.register_check("temporal", check_temporal),
         health.expect_progress(names.polling_check(worker.task_queue), health.POLLING_TIMEOUT_S),
     ):

@@ -5,6 +5,5 @@ from workflows.run import RunWorkflow
 from workflows.schedule_firing import ScheduleFiringWorkflow
 from workflows.shard import StepShard
 from workflows.sweeps import SweepWorkflow
-from workflows.work_lane import WorkLane
 
-WORKFLOWS = [RunWorkflow, StepShard, SweepWorkflow, ScheduleFiringWorkflow, DeliverWorkflow, WorkLane]
+WORKFLOWS = [RunWorkflow, StepShard, SweepWorkflow, ScheduleFiringWorkflow, DeliverWorkflow]

@@ -20,7 +20,6 @@ from runlane.core import names
 from runlane.core.config import DispatchLimits
 from workflows.delivery import DeliverInput, DeliverWorkflow
 from workflows.run import RUN_STATUS, RunInput, RunWorkflow
-from workflows.work_lane import WorkLane, WorkLaneInput
 
 WORKSPACE = SearchAttributeKey.for_keyword(names.SA_WORKSPACE)
 RUN_KIND = SearchAttributeKey.for_keyword(names.SA_RUN_KIND)
@@ -73,22 +72,4 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
         priority=Priority(fairness_key=workspace_id),
         start_signal=names.NUDGE_SIGNAL,
         static_summary="Send deliveries to an integration",
-    )
-
-
-async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Ask Temporal to run a `poll` activity on a queue worker, which makes the worker claim work items.
-
-    `queue` is the worker's own Temporal task queue, and `lane` is the class of items: `extraction` or
-    `general`. This signals the lane's `WorkLane` workflow, starting it if necessary.
-    """
-    await client.start_workflow(
-        WorkLane.run,
-        WorkLaneInput(lane),
-        id=names.work_lane_workflow_id(lane),
-        task_queue=names.CORE_QUEUE,
-        id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
-        start_signal=names.POLL_SIGNAL,
-        start_signal_args=[queue],
-        static_summary=f"Poll work lane {lane}",
     )

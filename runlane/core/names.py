@@ -29,11 +29,8 @@ STEP_SHARD_WORKFLOW: Final = "StepShard"
 SWEEP_WORKFLOW: Final = "Sweep"
 SCHEDULE_FIRING_WORKFLOW: Final = "ScheduleFiring"
 DELIVER_WORKFLOW: Final = "Deliver"
-WORK_LANE_WORKFLOW: Final = "WorkLane"
 RUN_BATCH_ACTIVITY: Final = "run_batch"
 NUDGE_SIGNAL: Final = "nudge"
-POLL_SIGNAL: Final = "pump"
-"""The signal with which a queue worker asks to claim work items. The argument is the worker's task queue."""
 
 REQUEST_SPAN: Final = "HTTP"
 """The name of a request's span until its route is known."""
@@ -156,19 +153,6 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
 
 
-def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the Temporal workflow that dispatches the background tasks of one queue.
-
-    `lane` is the queue's name: `extraction` or `general`.
-    """
-    return f"work/{lane}"
-
-
-def work_queue(worker: str) -> str:
-    """Return the name of the Temporal task queue that belongs to one background-task worker process."""
-    return f"work.{worker}"
-
-
 def sweep_schedule_id(sweep: str) -> str:
     """Return the id of the Temporal schedule that runs a periodic maintenance task (sweep).
 
@@ -210,11 +194,9 @@ def shared_scan_queue(toolset: str) -> str:
 
 
 def queue_label(queue: str) -> str:
-    """Convert a Temporal task queue's name to a metric label without ids: `work.<worker>` becomes `work`."""
+    """Convert a Temporal task queue's name to a metric label without ids, such as `scan.probe`."""
     if queue.startswith(SCAN_QUEUE_PREFIX):
         return SCAN_QUEUE_PREFIX + queue.rpartition(".")[2]
-    if queue.startswith(work_queue("")):
-        return "work"
     return queue if queue in (CORE_QUEUE, RESULT_QUEUE, SWEEP_QUEUE, DELIVERY_QUEUE) else "other"
 
 

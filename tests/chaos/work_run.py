@@ -1,4 +1,4 @@
-"""A chaos run that kills queue workers and the core worker while they process a dependency graph."""
+"""A chaos run that kills queue workers while they process a dependency graph. Temporal is stopped."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_queue_harness import QueueHarness
 
 ITEMS: Final = 5_000
-KILLS: Final = 21
+KILLS: Final = 14
 WORKERS: Final = ("work-1", "work-2")
 SETTINGS: Final = {"RUNLANE_WORK_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
 
@@ -91,13 +91,12 @@ class WorkOutcome:
 
 async def run_work_chaos(folder: Path, plan: WorkPlan, fork_server: ForkServer | None = None) -> WorkOutcome:
     application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
-    options = PlatformOptions(
-        folder / "state", processes=("core", "lanes"), guarded=True, fork_server=fork_server
-    )
+    options = PlatformOptions(folder / "state", processes=("lanes",), guarded=True, fork_server=fork_server)
     async with (
         open_platform(options, {**os.environ, **SETTINGS, **application}) as platform,
         await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,
     ):
+        await platform.stack.stop_process("temporal")
         argv = python_argv("runlane.cli", *PROCESSES["work"])
         await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
         return await _WorkChaosRun(platform, pool, folder / "executions").run(plan)
@@ -117,7 +116,7 @@ class _WorkChaosRun:
     async def run(self, plan: WorkPlan) -> WorkOutcome:
         outcome, pool = self._outcome, self._pool
         await self._queue.add(*plan.graph(self._folder))
-        victims = random.Random(plan.seed).sample([*WORKERS, "core"], len(WORKERS) + 1)
+        victims = random.Random(plan.seed).sample(WORKERS, len(WORKERS))
         for index in range(plan.kills):
             await self._until_done(plan.items * (index + 1) // (2 * plan.kills))
             if await pool.fetchval(_HAS_SUSPECT, MAX_LOSSES):
@@ -137,17 +136,16 @@ class _WorkChaosRun:
         await until(lambda: self._pool.fetchval(query, items), _LIMIT_S, _POLL_S)
 
     async def _kill(self, name: str) -> None:
-        """Kill a process and wait for its children to die. A queue worker is killed only once it is busy."""
+        """Kill a queue worker once it is busy, and wait for its children to die."""
         pid = self._stack.pid(name)
         (self._folder / HOLD).touch()
-        if name in WORKERS:
-            await until(lambda: self._is_busy(pid), _LIMIT_S, _POLL_S)
-            entry = self._log_entries(pid)[0]
-            self._killed.append(await self._pool.fetchval(_WORKER_OF, entry.item_id, entry.attempt))
-            # Later kills look like the loss of a host, so that recovery by lease expiry is tested too.
-            if len(self._killed) > 1:
-                for lock in (self._stack.folder / LOCK_FOLDER).glob(f"*/{self._killed[-1]}.*"):
-                    lock.unlink()
+        await until(lambda: self._is_busy(pid), _LIMIT_S, _POLL_S)
+        entry = self._log_entries(pid)[0]
+        self._killed.append(await self._pool.fetchval(_WORKER_OF, entry.item_id, entry.attempt))
+        # Later kills look like the loss of a host, so that recovery by lease expiry is tested too.
+        if len(self._killed) > 1:
+            for lock in (self._stack.folder / LOCK_FOLDER).glob(f"*/{self._killed[-1]}.*"):
+                lock.unlink()
         children = [child.pid for child in psutil.Process(pid).children(recursive=True)]
         self._stack.kill(name)
         self._outcome.kills[name] += 1

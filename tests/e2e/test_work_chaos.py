@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 async def test_graph_completes_once_and_in_order_despite_worker_kills(
     tmp_path: Path, fork_server: ForkServer | None
 ) -> None:
-    outcome = await run_work_chaos(tmp_path, WorkPlan(seed=1, items=500, kills=3, is_full=False), fork_server)
+    outcome = await run_work_chaos(tmp_path, WorkPlan(seed=1, items=500, kills=2, is_full=False), fork_server)
 
     assert outcome.problems == []
-    assert outcome.kills == {"work-1": 1, "work-2": 1, "core": 1}
+    assert outcome.kills == {"work-1": 1, "work-2": 1}
     assert outcome.attempts["done"] == 500
     assert outcome.attempts["expired"] > 0

@@ -21,7 +21,6 @@ from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities
-from activities.work import WorkActivities
 from runlane.scanner.activity import ScanActivities
 from workflows.registration import WORKFLOWS
 
@@ -33,7 +32,6 @@ ACTIVITIES: Final = (
     ScheduleActivities,
     ScanActivities,
     DeliveryActivities,
-    WorkActivities,
 )
 
 

@@ -12,13 +12,12 @@ from typing import Final
 from uuid import UUID, uuid4
 
 import pytest
-from temporalio.client import WorkflowFailureError, WorkflowHandle
+from temporalio.client import WorkflowFailureError
 from temporalio.worker import Worker
 
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities, SweepBuckets
-from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.core.crypto import Keyring
@@ -27,16 +26,14 @@ from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
-from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.worker import RUNNER
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
-from tests.support.waiting import WAIT_S, until
+from tests.support.waiting import WAIT_S
 from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
-from workflows.starters import request_poll, start_deliveries
+from workflows.starters import start_deliveries
 from workflows.sweeps import SweepInput, SweepWorkflow
-from workflows.work_lane import WorkLane, WorkLaneInput
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,62 +299,6 @@ async def _delivered(harness: RunHarness) -> ScenarioResult:
     )
 
 
-async def _lane_polled(harness: RunHarness) -> ScenarioResult:
-    """One poll finds no items, and a second times out because its worker is gone."""
-    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", [], WorkerSlots(1, 0)))
-    queue = names.work_queue(uuid4().hex)
-    worker = Worker(harness.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).poll])
-    lane = f"recorded-{uuid4().hex}"
-    handle = harness.temporal.get_workflow_handle(names.work_lane_workflow_id(lane))
-    async with harness.workers():
-        async with worker:
-            await request_poll(harness.temporal, lane, queue)
-            assert await asyncio.wait_for(handle.result(), WAIT_S) == 1
-        first = (await handle.describe()).run_id
-        await request_poll(harness.temporal, lane, queue)
-        await asyncio.wait_for(handle.result(), WAIT_S)
-    executions = {
-        "lane_polled_once": Execution(handle.id, first),
-        "lane_worker_gone": Execution(handle.id),
-    }
-    return ScenarioResult("completed", executions)
-
-
-async def _lane_continued(harness: RunHarness) -> ScenarioResult:
-    """A lane at its poll limit continues as new while a poll is still running."""
-    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", [], WorkerSlots(1, 0)))
-    busy, other = (names.work_queue(uuid4().hex) for _ in range(2))
-    lane = f"recorded-{uuid4().hex}"
-
-    long, short = (WorkActivities(host, idle_s=idle_s) for idle_s in (WAIT_S, 0))
-
-    async def signal_lane(queue: str) -> WorkflowHandle[WorkLane, int]:
-        return await harness.temporal.start_workflow(
-            WorkLane.run,
-            WorkLaneInput(lane, max_polls=1),
-            id=names.work_lane_workflow_id(lane),
-            task_queue=names.CORE_QUEUE,
-            start_signal=names.POLL_SIGNAL,
-            start_signal_args=[queue],
-        )
-
-    async with (
-        harness.workers(),
-        Worker(harness.temporal, task_queue=other, activities=[short.poll]),
-        Worker(harness.temporal, task_queue=busy, activities=[long.poll]),
-    ):
-        first = (await (await signal_lane(busy)).describe()).run_id
-        await until(lambda: long.is_polling(lane))
-        handle = await signal_lane(other)
-
-        async def has_continued() -> bool:
-            return (await handle.describe()).run_id != first
-
-        await until(has_continued)
-        await handle.terminate("recorded")
-    return ScenarioResult("completed", {"lane_continued_as_new": Execution(handle.id, first)})
-
-
 def _run_result(run_id: UUID, status: object, name: str) -> ScenarioResult:
     return ScenarioResult(status, {name: Execution(names.run_workflow_id(run_id))})
 
@@ -379,6 +320,4 @@ SCENARIOS: Final = (
     Scenario(_sweep, ("sweep_two_parts",), "completed"),
     Scenario(_buffered_firing, ("firing_buffered",), "ran"),
     Scenario(_delivered, ("deliver_once",), "completed"),
-    Scenario(_lane_polled, ("lane_polled_once", "lane_worker_gone"), "completed"),
-    Scenario(_lane_continued, ("lane_continued_as_new",), "completed"),
 )

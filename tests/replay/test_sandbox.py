@@ -20,7 +20,6 @@ SANDBOXED = {
     "SweepWorkflow": set[str](),
     "ScheduleFiringWorkflow": {"workflows.policies"},
     "DeliverWorkflow": set[str](),
-    "WorkLane": set[str](),
 }
 """The modules that must be sandboxed in addition to each workflow's own."""
 

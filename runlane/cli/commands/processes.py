@@ -32,7 +32,7 @@ REQUIRED_SETTINGS: Final = {
     "lanes": (*_LISTENER, "redis_url"),
     "core": _WORKER,
     "results": (*_WORKER, "s3_endpoint"),
-    "queue": _LISTENER,
+    "queue": ("database_system_url", "database_direct_url"),
     "scan": ("api_url", "state_dir"),
 }
 """The settings that each process checks at startup."""

@@ -1,7 +1,6 @@
 """The executor, which claims work items, runs them in handler processes and records their results.
 
-Items are claimed inside a Temporal activity, but they keep running even if that activity is cancelled. An
-item's lease is renewed for as long as its handler process is alive, even if the handler blocks.
+An item's lease is renewed for as long as its handler process is alive, even if the handler blocks.
 
 Each handler process (a slot) normally receives one item at a time. When handlers finish quickly, a process
 receives a batch of items instead and runs them in order; see `runlane.work.runner.prefetch`.
@@ -10,7 +9,7 @@ receives a batch of items instead and runs them in order; see `runlane.work.runn
 import asyncio
 import json
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -19,12 +18,13 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
-from runlane.core.backoff import pause
-from runlane.core.errors import Invalid, RunlaneError, Unavailable
+from runlane.core.backoff import Backoff, pause
+from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import clean_text
 from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.telemetry import health
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
@@ -71,7 +71,7 @@ MAX_PENDING_CALLS: Final = 1_000
 STOP_GRACE: Final = timedelta(seconds=5)  # Time between asking a handler to stop and killing it.
 SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
 CHECK_INTERVAL: Final = timedelta(seconds=30)  # Fallback for lost notifications.
-POLL_REQUEST_TIMEOUT: Final = timedelta(seconds=5)  # A poll that has not started is requested again.
+MAX_CLAIM_RETRY_DELAY: Final = timedelta(seconds=5)
 MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
 
 
@@ -221,6 +221,39 @@ class WorkExecutor:
     def _free_slots(self, lane: str) -> int:
         extracting = sum(each == ClaimLane.EXTRACTION for each in self._slots.values())
         return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
+
+    async def claim_forever(self, lane: str) -> None:
+        """Fill the slots of `lane` with due items until cancelled.
+
+        Errors are retried. If they persist, the readiness probe reports `claims_<lane>.stalled`.
+        """
+        name = f"claims_{lane}"
+        with health.expect_progress(name), self.notifier.subscribe() as wakeup:
+            await run_supervised(
+                name,
+                partial(self._run_claim_loop, lane, name, wakeup),
+                backoff=Backoff(MIN_CHECK_INTERVAL, MAX_CLAIM_RETRY_DELAY),
+                is_transient=lambda error: isinstance(error, DRIVER_ERRORS),
+            )
+
+    async def _run_claim_loop(self, lane: str, name: str, wakeup: asyncio.Event) -> None:
+        has_backlog = False  # Saves the query for the due time while claims keep finding items.
+        while True:
+            wakeup.clear()
+            if not self.capacity(lane):
+                await pause(CHECK_INTERVAL, wakeup)
+            else:
+                delay = timedelta(0) if has_backlog else await self._time_until_due(lane)
+                has_backlog = delay <= timedelta(0) and await self.claim(lane) > 0
+                if not has_backlog:
+                    await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
+                    await pause(delay - MIN_CHECK_INTERVAL, wakeup)
+            health.report_progress(name)
+
+    async def _time_until_due(self, lane: str) -> timedelta:
+        async with self._pool.acquire() as conn:
+            due = await time_until_due(conn, self.worker, lane, self.kinds, horizon=CHECK_INTERVAL)
+        return CHECK_INTERVAL if due is None else min(due, CHECK_INTERVAL)
 
     async def claim(self, lane: str) -> int:
         """Claim and start work items to fill this worker's free slots, and return how many were claimed.
@@ -548,50 +581,3 @@ async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-@dataclass(frozen=True, slots=True)
-class LaneWatcher:
-    """A background task that makes this worker claim work items whenever some are due and it has capacity."""
-
-    pool: Pool
-    executor: WorkExecutor
-    request_poll: Callable[[str], Awaitable[None]]  # May raise `Unavailable`.
-    is_polling: Callable[[str], bool]
-
-    async def run(self, lane: str) -> None:
-        """Watch for due work items forever, and make this worker claim them when it has free slots.
-
-        `lane` selects the group of worker slots to fill: `extraction` or `general`.
-        """
-        notifier = self.executor.notifier
-        with notifier.subscribe() as wakeup:
-            while True:
-                wakeup.clear()
-                delay = await self._check(lane)
-                if delay is None:
-                    await notifier.wait_until(lambda: self.is_polling(lane), POLL_REQUEST_TIMEOUT)
-                else:
-                    await pause(delay, wakeup)
-                    await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
-
-    async def _check(self, lane: str) -> timedelta | None:
-        """Ask Temporal to make this worker claim work items, if some are due and the worker has free slots.
-
-        `lane` selects the group of slots: `extraction` or `general`. Returns None if the request was made,
-        and otherwise how long to wait before checking again.
-        """
-        if self.is_polling(lane) or not self.executor.capacity(lane):
-            return CHECK_INTERVAL
-        try:
-            async with self.pool.acquire() as conn:
-                due = await time_until_due(
-                    conn, self.executor.worker, lane, self.executor.kinds, horizon=CHECK_INTERVAL
-                )
-            if due is None or due > timedelta(0):
-                return min(due or CHECK_INTERVAL, CHECK_INTERVAL)
-            await self.request_poll(lane)
-        except (*DRIVER_ERRORS, Unavailable) as error:
-            log.warning("work_lane_check_failed", lane=lane, error=type(error).__name__)
-            return POLL_REQUEST_TIMEOUT
-        return None

@@ -119,7 +119,7 @@ async def test_pooler_problems_are_named(settings: Settings, authority: Authorit
 @pytest.mark.parametrize(
     ("run", "name", "form"),
     [
-        *((run, "temporal_address", "{}") for run in (run_core, run_results, run_queue_worker)),
+        *((run, "temporal_address", "{}") for run in (run_core, run_results)),
         *((run, "database_direct_url", "postgres://{}/x") for run in (run_queue_worker, run_gateway)),
         pytest.param(run_lanes, "temporal_address", "{}", marks=pytest.mark.slow),
         (poll_gateway, "gateway_public_address", "{}"),

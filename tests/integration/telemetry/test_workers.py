@@ -11,7 +11,6 @@ from temporalio.client import Client
 from temporalio.runtime import Runtime
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from runlane.core import names
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
 from runlane.telemetry import health, temporal_metrics
@@ -64,7 +63,7 @@ async def test_worker_reports_progress_while_it_polls_or_is_busy(
 ) -> None:
     reports: list[str] = []
     monkeypatch.setattr(health, "report_progress", reports.append)
-    queue, release = names.work_queue(str(uuid4())), asyncio.Event()
+    queue, release = str(uuid4()), asyncio.Event()
 
     @activity.defn
     async def block() -> None:
@@ -75,7 +74,7 @@ async def test_worker_reports_progress_while_it_polls_or_is_busy(
         await client.start_activity(
             block, id=queue, task_queue=queue, start_to_close_timeout=timedelta(minutes=5)
         )
-        await until(lambda: reports.count("polling.work") >= (5 if is_saturated else 1))
+        await until(lambda: reports.count("polling.other") >= (5 if is_saturated else 1))
         release.set()
 
 

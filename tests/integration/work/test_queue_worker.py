@@ -1,4 +1,4 @@
-"""The complete queue worker against real PostgreSQL and Temporal servers."""
+"""The complete queue worker against a real PostgreSQL server."""
 
 import asyncio
 import os
@@ -7,16 +7,15 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
-import pytest_asyncio
-from temporalio.client import Client, WorkflowExecutionStatus
 
-from runlane.core import names
 from runlane.db.connection import encode_json
 from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
-from runlane.worker import connect_temporal, run_core
+from runlane.telemetry import health
+from runlane.work.runner.executor import WorkExecutor
 from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_runner_harness import RunnerHarness
@@ -28,16 +27,6 @@ APP = {
     "work_app_dir": ROOT,
     "work_python": sys.executable,
 }
-
-
-@pytest_asyncio.fixture
-async def core(settings: Settings) -> AsyncIterator[Client]:
-    """Run the workflow worker and yield a Temporal client."""
-    stop = asyncio.Event()
-    running = asyncio.create_task(run_core(settings, stop))
-    yield await connect_temporal(settings)
-    stop.set()
-    await running
 
 
 @asynccontextmanager
@@ -58,7 +47,6 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
     """Run a queue worker as a subprocess, through the CLI."""
     environment = {
         "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
-        "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
         "RUNLANE_STATE_DIR": str(settings.state_dir),
         "RUNLANE_WORK_SLOTS": "3",
         "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
@@ -75,21 +63,8 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         await process.wait()
 
 
-async def last_execution(client: Client, lane: str) -> tuple[str, int]:
-    """Wait for a lane's workflow to complete, and return its run id and history length."""
-    handle = client.get_workflow_handle(names.work_lane_workflow_id(lane))
-
-    async def has_ended() -> bool:
-        return (await handle.describe()).status is not WorkflowExecutionStatus.RUNNING
-
-    await until(has_ended)
-    found = await handle.describe()
-    assert found.status is WorkflowExecutionStatus.COMPLETED
-    return str(found.run_id), found.history_length
-
-
 async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
-    work_runner: RunnerHarness, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings
 ) -> None:
     early = [await work_runner.enqueue("succeed"), await work_runner.enqueue("succeed", kind="read")]
     async with queue_worker(settings):
@@ -110,34 +85,59 @@ async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
     assert len(work_runner.log_entries("end")) == 7
 
 
-@pytest.mark.slow
-async def test_idle_lane_is_woken_only_by_its_own_due_items(
-    work_runner: RunnerHarness, settings: Settings, core: Client
+async def test_idle_lane_claims_only_when_its_own_items_are_due(
+    work_runner: RunnerHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with queue_worker(settings, work_slots=3):
-        begun = [
-            await work_runner.enqueue("hang"),
-            await work_runner.enqueue("hang"),
-            await work_runner.enqueue("hang", kind="read"),
-        ]
-        await work_runner.wait_for_log("begin", 3)
-        await work_runner.queue.cancel(*begun)
+    lanes, claim = set(), WorkExecutor.claim
+
+    async def record_claim(executor: WorkExecutor, lane: str) -> int:
+        lanes.add(lane)
+        return await claim(executor, lane)
+
+    monkeypatch.setattr(WorkExecutor, "claim", record_claim)
+    async with queue_worker(settings):
+        await work_runner.enqueue("succeed", kind="read", delay=timedelta(days=1))
+        await work_runner.enqueue("succeed", kind="unhandled", lane="extraction")
+        for _ in range(2):
+            await work_runner.wait_for_status(await work_runner.enqueue("succeed"), "done")
+    assert lanes == {"general"}
+    assert await work_runner.pool.fetchval("SELECT count(*) FROM work_attempts") == 2
+
+
+async def test_reserved_slot_serves_only_extraction_items(
+    work_runner: RunnerHarness, settings: Settings
+) -> None:
+    general = [await work_runner.enqueue("hang", priority=1_000) for _ in range(2)]
+    async with queue_worker(settings):
+        await work_runner.wait_for_log("begin")
         await work_runner.wait_for_status(await work_runner.enqueue("succeed", kind="read"), "done")
-        reading, others = await last_execution(core, "extraction"), await last_execution(core, "general")
-        for _ in range(20):
-            await work_runner.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
-        await work_runner.enqueue("succeed", delay=timedelta(days=1))
-        await work_runner.enqueue("succeed", kind="unhandled")
-        await work_runner.wait_for_status(await work_runner.enqueue("succeed"), "done")
-        assert await last_execution(core, "extraction") == reading, "the idle lane must not run"
-        assert (await last_execution(core, "general"))[0] != others[0]
-    claims = await work_runner.pool.fetchval("SELECT count(*) FROM work_attempts")
-    assert claims == 5, "only due items with a handler may be claimed"
+        assert await work_runner.queue.status(*general) == ["running", "runnable"]
+
+
+@pytest.mark.slow
+async def test_failing_claims_are_reported_and_retried(
+    work_runner: RunnerHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_reported() -> bool:
+        return "claims_general.stalled" in await health.find_problems()
+
+    async def is_ready() -> bool:
+        return not await health.find_problems()
+
+    monkeypatch.setattr(health, "expect_progress", partial(health.expect_progress, timeout_s=0.5))
+    monkeypatch.setattr("runlane.work.runner.executor.CHECK_INTERVAL", timedelta(seconds=0.1))
+    async with queue_worker(settings):
+        with monkeypatch.context() as broken:
+            broken.setattr("runlane.work.claims._CLAIM", "SELECT FROM missing")
+            item = await work_runner.enqueue("succeed")
+            await until(is_reported)
+        await work_runner.wait_for_status(item, "done")
+        await until(is_ready)
 
 
 @pytest.mark.slow
 async def test_items_of_a_killed_worker_are_completed_by_another_before_their_leases_expire(
-    work_runner: RunnerHarness, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings
 ) -> None:
     item = await work_runner.enqueue("block")
     holds_gil = await work_runner.enqueue(
@@ -158,9 +158,7 @@ async def test_items_of_a_killed_worker_are_completed_by_another_before_their_le
 
 
 @pytest.mark.slow
-async def test_worker_releases_its_items_on_sigterm(
-    work_runner: RunnerHarness, settings: Settings, core: Client
-) -> None:
+async def test_worker_releases_its_items_on_sigterm(work_runner: RunnerHarness, settings: Settings) -> None:
     item = await work_runner.enqueue("hang")
     async with worker_process(settings) as process:
         await work_runner.wait_for_log("begin")
