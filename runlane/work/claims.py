@@ -1,11 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Claiming of work items, and recovery of expired leases.
 
-Items are claimed in priority order across all workspaces. Within a priority, the workspace with the fewest
-running items goes first, so that no workspace waits behind another's backlog. Ties go to the oldest item.
+Each slot goes to the workspace with the fewest running items. Ties go to the workspace that the worker has
+served least recently, and then to the oldest item. Tenants choose their own priorities, so a priority only
+orders the items of one workspace.
 
-There is one queue per lane (class of items), priority and workspace. A single SQL statement reads the head of
-each queue, highest priority first, until it has enough items. It skips rows that other workers have locked.
+There is one queue per lane and workspace. A single SQL statement reads the head of each queue, chooses the
+workspaces and reads their first items. It skips rows that other workers have locked.
 
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
 slow worker can still complete the item until it is claimed again.
@@ -115,16 +116,12 @@ _IS_DUE: Final = (
     f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 )
 
-# Counts a queue's items until its priority has enough; after that only the age of the first one matters.
+# The first due item of the next workspace in lane `q.lane`. A skip scan passes over delayed items.
 # Index: work_items_runnable.
-_QUEUE_HEAD: Final = f"""
-CROSS JOIN LATERAL (
-  SELECT min(first.run_after) AS first_at, count(*) AS items FROM (
-    SELECT w.run_after FROM work_items w
-    WHERE w.lane = n.lane AND w.priority = n.priority AND w.workspace_id = n.workspace_id AND {_IS_DUE}
-    ORDER BY w.run_after, w.id LIMIT {{enough}}
-  ) AS first
-) AS q
+_NEXT_HEAD: Final = f"""
+SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
+WHERE w.lane = q.lane AND {{after}} AND {_IS_DUE}
+ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
 """
 
 # A worker runs at most one item that is suspected of crashing workers. Items that were lost together would
@@ -135,7 +132,7 @@ suspects AS MATERIALIZED (
 ), suspect AS (
   SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND w.lane = ANY($8::text[])
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)
-  ORDER BY w.priority DESC, w.run_after, w.id LIMIT 1
+  ORDER BY w.id LIMIT 1
 )
 """
 
@@ -143,43 +140,33 @@ suspects AS MATERIALIZED (
 # nothing and the caller runs it again.
 _CLAIM: Final = f"""
 WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
-  SELECT n.lane, n.priority, n.workspace_id, q.first_at, q.items AS here, 0::bigint AS above
-  FROM unnest($8::text[]) AS l (lane) CROSS JOIN LATERAL (
-    SELECT w.lane, w.priority, w.workspace_id FROM work_items w WHERE w.lane = l.lane AND {RUNNABLE_WORK}
-    ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
-  ) AS n {_QUEUE_HEAD.format(enough="$5::bigint")}
+  SELECT n.* FROM unnest($8::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.format(after="true")}) AS n
   UNION ALL
-  SELECT n.lane, n.priority, n.workspace_id, q.first_at,
-    q.items + CASE WHEN n.is_lower THEN 0 ELSE b.here END,
-    b.above + CASE WHEN n.is_lower THEN b.here ELSE 0 END
-  FROM queues b CROSS JOIN LATERAL (
-    SELECT w.lane, w.priority, w.workspace_id, w.priority < b.priority AS is_lower FROM work_items w
-    WHERE w.lane = b.lane AND (w.priority, w.workspace_id) < (b.priority, b.workspace_id) AND {RUNNABLE_WORK}
-    ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
-  ) AS n {_QUEUE_HEAD.format(enough="CASE WHEN n.is_lower OR b.here < $5::bigint THEN $5::bigint ELSE 1 END")}
-  WHERE NOT n.is_lower OR b.above + b.here < $5::bigint
-), busy AS (
+  SELECT n.* FROM queues q, LATERAL ({_NEXT_HEAD.format(after="w.workspace_id > q.workspace_id")}) AS n
+), heads AS (
+  SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, priority DESC, run_after, id
+), busy AS MATERIALIZED (
   SELECT workspace_id, count(*) AS items FROM work_items w WHERE {RUNNING_WORK} GROUP BY workspace_id
 ), chosen AS (
-  SELECT q.lane, q.priority, q.workspace_id, coalesce(b.items, 0) AS running
-  FROM queues q LEFT JOIN busy b USING (workspace_id)
-  WHERE q.first_at IS NOT NULL
-  ORDER BY q.priority DESC, running, q.first_at LIMIT $5::bigint
+  SELECT h.workspace_id, coalesce(b.items, 0) AS running,
+    coalesce(array_position($10::uuid[], h.workspace_id), 0) AS recency
+  FROM heads h LEFT JOIN busy b USING (workspace_id)
+  ORDER BY running, recency, h.run_after, h.id LIMIT $5::bigint
 ), ranked AS MATERIALIZED (
-  SELECT c.workspace_id, i.id, c.priority, i.run_after, c.running + row_number() OVER (
-      PARTITION BY c.priority, c.workspace_id ORDER BY i.run_after, i.id) AS place
-  FROM chosen c CROSS JOIN LATERAL (
-    SELECT w.id, w.run_after FROM work_items w
-    WHERE w.lane = c.lane AND w.priority = c.priority AND w.workspace_id = c.workspace_id AND {_IS_DUE}
-    ORDER BY w.run_after, w.id LIMIT $5::bigint
+  SELECT c.workspace_id, c.recency, i.id, i.run_after, c.running + row_number() OVER (
+      PARTITION BY c.workspace_id ORDER BY i.priority DESC, i.run_after, i.id) AS place
+  FROM chosen c, unnest($8::text[]) AS q (lane), LATERAL (
+    SELECT w.id, w.priority, w.run_after FROM work_items w
+    WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {_IS_DUE}
+    ORDER BY w.priority DESC, w.run_after, w.id LIMIT $5::bigint
   ) AS i
-  ORDER BY c.priority DESC, place, i.run_after, i.id LIMIT $5::bigint
+  ORDER BY place, c.recency, i.run_after, i.id LIMIT $5::bigint
 ), taken AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, r.place FROM ranked r
+  SELECT w.workspace_id, w.id, r.place, r.recency FROM ranked r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
     AND NOT EXISTS (SELECT FROM lost)
-  ORDER BY r.priority DESC, r.place, r.run_after, r.id
+  ORDER BY r.place, r.recency, r.run_after, r.id
   LIMIT $2::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
   UPDATE work_items w
@@ -187,16 +174,16 @@ WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
       lease_expires_at = clock_timestamp() + l.lease
   FROM taken t, unnest($3::text[], $4::interval[]) AS l (kind, lease)
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
-  RETURNING w.*, t.place
+  RETURNING w.*, t.place, t.recency
 ), noted AS (
   INSERT INTO work_attempts
     (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
   SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $9::boolean FROM claimed
 )
 SELECT c.*, d.payload, d.provenance, d.progress
-FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL FROM recovered) AS c
+FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
-ORDER BY c.priority DESC, c.place, c.run_after, c.id
+ORDER BY c.place, c.recency, c.run_after, c.id
 """
 
 
@@ -230,7 +217,9 @@ async def _recover_or_claim(
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())
     values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
-    return await conn.fetch(_CLAIM, *values, eligible_lanes(lane), request.is_prefetch)
+    return await conn.fetch(
+        _CLAIM, *values, eligible_lanes(lane), request.is_prefetch, request.recent_workspaces
+    )
 
 
 def _recovery_event(row: Record) -> Envelope:

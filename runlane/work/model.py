@@ -70,6 +70,7 @@ class WorkClaimRequest:
     capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
     is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
+    recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
 
 
 @dataclass(frozen=True, slots=True)

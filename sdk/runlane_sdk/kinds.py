@@ -82,7 +82,7 @@ class WorkKind(Generic[PayloadT_co]):
     payload: type[PayloadT_co]
     lane: ClaimLane = ClaimLane.GENERAL
     priority: int = DEFAULT_PRIORITY
-    """Higher priorities are claimed first, across all workspaces."""
+    """Higher priorities are claimed first within a workspace."""
     lease: timedelta = DEFAULT_LEASE
     """How long an unresponsive worker keeps an item. A live worker renews the lease."""
     timeout: timedelta | None = None

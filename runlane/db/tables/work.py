@@ -51,7 +51,7 @@ work_items = table(
     index("work_items_lost", "losses", where="losses > 0 AND ended_at IS NULL"),
     index(
         "work_items_runnable",
-        "lane, priority, workspace_id, run_after, id",
+        "lane, workspace_id, priority DESC, run_after, id",
         where="ended_at IS NULL AND lease_expires_at IS NULL AND open_deps = 0",
     ),
     index("work_items_leases", "lease_expires_at, workspace_id", where="lease_expires_at IS NOT NULL"),

@@ -273,7 +273,8 @@ class WorkExecutor:
                     return 0
                 leases = {name: self._kinds[name].lease for name in self.kinds}
                 is_prefetch = capacity > self._free_slots(lane) or bool(self._waiting)
-                request = WorkClaimRequest(self.worker, {lane: capacity}, leases, is_prefetch)
+                recent = self._waiting.recent_workspaces
+                request = WorkClaimRequest(self.worker, {lane: capacity}, leases, is_prefetch, recent)
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
                 self._track(batch, is_prefetch=is_prefetch)

@@ -9,16 +9,17 @@ waited for `MAX_WAIT_S`.
 import asyncio
 import time
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from itertools import islice, takewhile
 from typing import Final
+from uuid import UUID
 
 from runlane.work.runner.in_flight import InFlightItem
 
 WINDOW_S: Final = 0.1
 """An attempt is quick if it ends within this time."""
 MAX_WAIT_S: Final = 1.0
+MAX_RECENT_WORKSPACES: Final = 1_000
 
 MIN_STREAK: Final = 50
 """The number of quick attempts in a row after which prefetching begins."""
@@ -51,32 +52,55 @@ class PrefetchLimit:
 
 
 class WaitingItems:
-    """Work items that have been claimed but not started, ordered by priority and then by claim time.
+    """Work items that have been claimed but not started.
 
+    Workspaces take turns, and each one's items are ordered by priority and then by claim time.
     Items that have waited for `MAX_WAIT_S` since their claim are removed and passed to `on_overdue`.
     """
 
     def __init__(self, on_overdue: Callable[[list[InFlightItem]], None]) -> None:
         self._on_overdue = on_overdue
         self._items: list[InFlightItem] = []
+        self._recent: dict[UUID, None] = {}  # An ordered set.
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._items)
 
+    @property
+    def recent_workspaces(self) -> tuple[UUID, ...]:
+        """The workspaces whose items have been taken to start, the latest last."""
+        return tuple(self._recent)
+
     def add(self, items: Iterable[InFlightItem]) -> None:
-        self._items = sorted([*self._items, *items], key=_start_order)
+        recency = {workspace_id: index for index, workspace_id in enumerate(self._recent)}
+        turns: Counter[UUID] = Counter()
+        order = {}
+        for item in sorted([*self._items, *items], key=_priority_order):
+            workspace_id = item.claimed.workspace_id
+            turns[workspace_id] += 1
+            order[item] = turns[workspace_id], recency.get(workspace_id, -1), item.claimed_at
+        self._items = sorted(order, key=order.__getitem__)
 
     def take_first(self, condition: Callable[[InFlightItem], bool]) -> InFlightItem | None:
         """Remove and return the first item that meets a condition, or None if there is none."""
         index = next((index for index, item in enumerate(self._items) if condition(item)), None)
-        return None if index is None else self._items.pop(index)
+        return None if index is None else self._take(index)
 
     def take_while(self, condition: Callable[[InFlightItem], bool], limit: int) -> list[InFlightItem]:
         """Remove and return up to `limit` items from the front, for as long as they meet `condition`."""
-        taken = list(islice(takewhile(condition, self._items), limit))
-        del self._items[: len(taken)]
+        taken: list[InFlightItem] = []
+        while self._items and len(taken) < limit and condition(self._items[0]):
+            taken.append(self._take(0))
         return taken
+
+    def _take(self, index: int) -> InFlightItem:
+        item = self._items.pop(index)
+        self._recent.pop(item.claimed.workspace_id, None)
+        self._recent[item.claimed.workspace_id] = None
+        if len(self._recent) > MAX_RECENT_WORKSPACES:
+            del self._recent[next(iter(self._recent))]
+        return item
 
     def take_all(self) -> list[InFlightItem]:
         taken, self._items = self._items, []
@@ -103,5 +127,5 @@ class WaitingItems:
             self._on_overdue(overdue)
 
 
-def _start_order(item: InFlightItem) -> tuple[int, float]:
+def _priority_order(item: InFlightItem) -> tuple[int, float]:
     return -item.claimed.priority, item.claimed_at

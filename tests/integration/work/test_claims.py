@@ -73,12 +73,17 @@ async def test_workspace_with_fewer_running_items_goes_first(queue: QueueHarness
     assert claimed_ids(await queue.claim(3)) == [other_items[0], other_items[1], own_items[0]]
 
 
-async def test_priority_takes_precedence_over_workspace_fairness(queue: QueueHarness, pool: Pool) -> None:
+@pytest.mark.parametrize("lane", ["general", "extraction"])
+@pytest.mark.parametrize("other_lane", ["general", "extraction"])
+async def test_priority_orders_only_the_items_of_one_workspace(
+    queue: QueueHarness, pool: Pool, lane: str, other_lane: str
+) -> None:
     other = await another_workspace(pool)
-    await other.add(item(priority=1))
-    urgent = await queue.add(*(item(n, priority=2) for n in range(5)))
+    urgent = await queue.add(*(item(priority=1_000 - n, lane=lane) for n in range(200)))
+    await queue.claim(2)
+    low, high = await other.add(item(priority=-1_000), item(priority=10, kind=OTHER_KIND, lane=other_lane))
 
-    assert claimed_ids(await queue.claim(5)) == urgent
+    assert claimed_ids(await queue.claim(3)) == [high, low, urgent[2]]
 
 
 async def test_general_capacity_accepts_items_of_any_lane(queue: QueueHarness) -> None:

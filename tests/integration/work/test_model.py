@@ -159,16 +159,22 @@ class WorkQueue(RuleBasedStateMachine):
             self.run(self.owning_queue(issued.ref.id).retry(issued.ref.id))
             assert self.model.retry(issued.ref.id)
 
-    @rule(worker=WORKERS, capacity=st.integers(0, 4), reserved=st.integers(0, 2))
-    def claim(self, worker: str, capacity: int, reserved: int) -> None:
+    @rule(
+        worker=WORKERS,
+        capacity=st.integers(0, 4),
+        reserved=st.integers(0, 2),
+        served=st.sampled_from([(), (0,), (1,), (0, 1), (1, 0)]),
+    )
+    def claim(self, worker: str, capacity: int, reserved: int, served: tuple[int, ...] = ()) -> None:
+        recent = [self.queues[index].workspace_id for index in served]
         self.model.recover(self.model.items)
-        claimed = self.run(self.queues[0].claim(capacity, worker, extraction=reserved))
+        claimed = self.run(self.queues[0].claim(capacity, worker, recent, extraction=reserved))
         rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
-        of_lane = self.model.expected_claims(worker, reserved, "extraction", run_after)
+        of_lane = self.model.expected_claims(worker, reserved, "extraction", run_after, recent)
         for entry in claimed[: len(of_lane)]:
             self.model.claim(entry.ref, worker)
-        of_all = self.model.expected_claims(worker, capacity, None, run_after)
+        of_all = self.model.expected_claims(worker, capacity, None, run_after, recent)
         for entry in claimed[len(of_lane) :]:
             self.model.claim(entry.ref, worker)
         assert [claim.ref.id for claim in claimed] == of_lane + of_all

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from dataclasses import replace
 from datetime import timedelta
 from uuid import UUID
 
@@ -12,6 +13,7 @@ from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import prefetch
 from runlane.work.states import MAX_LOSSES, QUARANTINED
 from tests.support.waiting import until
+from tests.support.work.work_queue_harness import another_workspace
 from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -200,3 +202,19 @@ async def test_output_of_a_batch_is_tagged_with_the_item_that_wrote_it(work_runn
 
     logged = [(line["item"], line["message"]) for line in lines if line["event"] == "handler_log"]
     assert logged == [(f"work_item:{item}", str(item)) for item in items]
+
+
+async def test_waiting_items_yield_to_another_workspace_whatever_their_priority(
+    work_runner: RunnerHarness,
+) -> None:
+    other = replace(work_runner, workspace_id=(await another_workspace(work_runner.pool)).workspace_id)
+    for action in ("block", "hang", "hang"):
+        await work_runner.enqueue(action, priority=1_000)
+    async with work_runner.executor() as executor:
+        await executor.claim("general")
+        await work_runner.wait_for_log("begin")
+        await until(lambda: len(executor._waiting) == 2)
+        item = await other.enqueue("succeed", priority=-1_000)
+        assert await executor.claim("general") == 1
+        work_runner.gate.touch()
+        await other.wait_for_status(item, "done")

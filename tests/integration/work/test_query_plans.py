@@ -94,7 +94,8 @@ async def crowded(pool: Pool) -> UUID:
     return UUID(await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'test'"))
 
 
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"], False)
+LANES = ["extraction", "general"]
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, LANES, False, ())
 NEXT_DUE = (["general"], [KIND], timedelta(0), "w", timedelta(seconds=5))
 
 
@@ -108,16 +109,20 @@ async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID
     assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 3_000
 
 
-async def test_claim_cost_does_not_grow_with_the_backlog(pool: Pool, crowded: UUID) -> None:
+@pytest.mark.parametrize(("priorities", "delay_days"), [(1, 0), (990, 0), (3, 1)])
+async def test_claim_cost_does_not_grow_with_the_backlog(
+    pool: Pool, crowded: UUID, priorities: int, delay_days: int
+) -> None:
     before = await blocks_read(pool, claims._CLAIM, *CLAIM)
     await pool.execute(
         """WITH more AS (
-             INSERT INTO work_items (workspace_id, kind, lane, status, priority)
-             SELECT $1, $2, 'general', 'runnable', 5 FROM generate_series(1, $3::int)
+             INSERT INTO work_items (workspace_id, kind, lane, status, priority, run_after)
+             SELECT $1, $2, 'general', 'runnable', 5 + n % $4, now() + make_interval(days => $5)
+             FROM generate_series(1, $3::int) n
              RETURNING workspace_id, id)
            INSERT INTO work_item_details (workspace_id, item_id, payload)
            SELECT workspace_id, id, '{}' FROM more""",
-        crowded, KIND, 4 * BACKLOG,
+        crowded, KIND, 4 * BACKLOG, priorities, delay_days,
     )  # fmt: skip
     await pool.execute("VACUUM ANALYZE work_items")
 

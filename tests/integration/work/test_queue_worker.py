@@ -6,7 +6,8 @@ import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from datetime import timedelta
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
@@ -18,6 +19,7 @@ from runlane.telemetry import health
 from runlane.work.runner.executor import WorkExecutor
 from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
+from tests.support.work.work_queue_harness import another_workspace
 from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = pytest.mark.integration
@@ -112,6 +114,22 @@ async def test_reserved_slot_serves_only_extraction_items(
         await work_runner.wait_for_log("begin")
         await work_runner.wait_for_status(await work_runner.enqueue("succeed", kind="read"), "done")
         assert await work_runner.queue.status(*general) == ["running", "runnable"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "slots", "reserved"), [("script", 1, 0), ("script", 3, 0), ("read", 2, 1)])
+async def test_next_free_slot_goes_to_another_workspace(
+    work_runner: RunnerHarness, settings: Settings, kind: str, slots: int, reserved: int
+) -> None:
+    other = replace(work_runner, workspace_id=(await another_workspace(work_runner.pool)).workspace_id)
+    long_ago = datetime(2000, 1, 1, tzinfo=UTC)
+    backlog = [await work_runner.enqueue("hang", kind, priority=1_000, run_after=long_ago) for _ in range(20)]
+    async with queue_worker(settings, work_slots=slots, work_extraction_slots=reserved):
+        await work_runner.wait_for_log("begin", slots)
+        item = await other.enqueue("hang", kind, priority=10)
+        await work_runner.queue.cancel(backlog[0])
+        await work_runner.wait_for_log("begin", slots + 1)
+        assert await other.queue.status(item) == ["running"]
 
 
 @pytest.mark.slow

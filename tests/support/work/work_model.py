@@ -1,7 +1,7 @@
 """An in-memory reference model of the work queue, for comparison with the database."""
 
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import UUID
@@ -90,7 +90,12 @@ class QueueModel:
                 item.status = "failed" if is_poison else "runnable"
 
     def expected_claims(
-        self, worker: str, capacity: int, lane: str | None, run_after: dict[UUID, datetime]
+        self,
+        worker: str,
+        capacity: int,
+        lane: str | None,
+        run_after: dict[UUID, datetime],
+        recent: Sequence[UUID] = (),
     ) -> list[UUID]:
         """Return the ids that a claim should return, in order. `run_after` contains only due items."""
         running = Counter(item.workspace_id for item in self.with_status("running"))
@@ -101,15 +106,21 @@ class QueueModel:
         ]
         due.sort(key=lambda item: (-item.item.priority, run_after[item.id], item.id))
         has_suspect = any(item.is_suspect and item.worker == worker for item in self.with_status("running"))
-        allowed = [] if has_suspect else [item for item in due if item.is_suspect][:1]
-        due = [item for item in due if not item.is_suspect or item in allowed]
-        queued: Counter[tuple[int, UUID]] = Counter()
-        ranked = []
-        for item in due:
-            queued[item.item.priority, item.workspace_id] += 1
-            position = running[item.workspace_id] + queued[item.item.priority, item.workspace_id]
-            ranked.append((-item.item.priority, position, run_after[item.id], item.id))
-        return [ranked_item[-1] for ranked_item in sorted(ranked)[: max(capacity, 0)]]
+        allowed = [] if has_suspect else sorted(item.id for item in due if item.is_suspect)[:1]
+        due = [item for item in due if not item.is_suspect or item.id in allowed]
+
+        def turn(item: ModelItem) -> tuple[int, int, datetime, UUID]:
+            recency = recent.index(item.workspace_id) if item.workspace_id in recent else -1
+            return running[item.workspace_id], recency, run_after[item.id], item.id
+
+        claimed: list[UUID] = []
+        while due and len(claimed) < capacity:
+            heads = {item.workspace_id: item for item in reversed(due)}
+            chosen = min(heads.values(), key=turn)
+            due.remove(chosen)
+            running[chosen.workspace_id] += 1
+            claimed.append(chosen.id)
+        return claimed
 
     def expire_leases(self, *, is_long: bool) -> None:
         """Expire all leases. One long silence or two short ones also exceed the grace period."""

@@ -61,8 +61,12 @@ class QueueHarness:
     async def add(self, *items: NewItem) -> list[UUID]:
         return [result.id for result in await self.enqueue(*items)]
 
-    async def claim(self, capacity: int = 1, worker: str = "w1", **lanes: int) -> list[ClaimedItem]:
-        request = WorkClaimRequest(worker, {**lanes, "general": capacity}, LEASES)
+    async def claim(
+        self, capacity: int = 1, worker: str = "w1", recent: Sequence[UUID] = (), **lanes: int
+    ) -> list[ClaimedItem]:
+        request = WorkClaimRequest(
+            worker, {**lanes, "general": capacity}, LEASES, recent_workspaces=tuple(recent)
+        )
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_items(conn, request)
 
