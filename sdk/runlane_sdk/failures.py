@@ -10,10 +10,11 @@ import errno
 import re
 import socket
 import traceback
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from typing import Any, Final
 
 from runlane_sdk.errors import Error, PermanentError, TransientError
@@ -59,7 +60,7 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
             return
         yield cause
         # urllib, requests and SQLAlchemy keep the original error in an attribute.
-        wrapped = (cause.__cause__, getattr(cause, "reason", None), getattr(cause, "orig", None), *cause.args)
+        wrapped = (cause.__cause__, vars(cause).get("reason"), getattr(cause, "orig", None), *cause.args)
         cause = next((each for each in wrapped if isinstance(each, BaseException)), None)
 
 
@@ -90,6 +91,35 @@ def _classify_by_http_status(error: BaseException) -> FailureClassification | No
     return None
 
 
+def _classify_by_grpc_status(error: BaseException) -> FailureClassification | None:
+    """Classify the errors of grpcio, grpclib, Temporal and Google's clients. Source: gRPC, "Status codes"."""
+    status = getattr(error, "grpc_status_code", None) or getattr(error, "status", None)
+    if _is_named(error, {("grpc", "RpcError")}) and hasattr(error, "code"):
+        status = error.code()
+    name = status.name if isinstance(status, Enum) else None
+    if name in _TRANSIENT_GRPC_STATUSES:
+        return _TRANSIENT
+    return _PERMANENT if name in _PERMANENT_GRPC_STATUSES else None
+
+
+def _has_transient_code(error: Any) -> bool:
+    """Return whether an error has a code by which its protocol asks for a later attempt."""
+    if _is_named(error, {("smtplib", "SMTPResponseException")}):  # RFC 5321, 4.2.1
+        return error.smtp_code in range(400, 500)
+    if _is_named(error, {("smtplib", "SMTPRecipientsRefused")}):
+        return any(code in range(400, 500) for code, _ in error.recipients.values())
+    if _is_named(error, {("websockets", "ConnectionClosed")}):
+        return error.rcvd is None or error.rcvd.code in _TRANSIENT_CLOSE_CODES
+    if _is_named(error, {("subprocess", "CalledProcessError")}):
+        return bool(error.returncode == _EX_TEMPFAIL)
+    if _is_named(error, {("botocore", "ClientError")}):  # Many AWS services throttle with status 400.
+        status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+        code = str(error.response.get("Error", {}).get("Code"))
+        return status in _TRANSIENT_STATUSES or bool(_TRANSIENT_AWS_CODE.search(code))
+    is_mysql = _is_named(error, {("pymysql", "Error"), ("MySQLdb", "Error"), ("mysql", "Error")})
+    return is_mysql and bool(error.args) and error.args[0] in _TRANSIENT_MYSQL_ERRORS
+
+
 def _parse_retry_after(value: str) -> float:
     """Return the seconds of a Retry-After header, or zero if it is malformed. Source: RFC 9110, 10.2.3."""
     from email.utils import parsedate_to_datetime
@@ -106,8 +136,10 @@ def _classify_by_type(error: Any) -> FailureClassification | None:
         return FailureClassification(error.retryable, error.code, _requested_delay(error))
     if isinstance(error, BaseExceptionGroup):
         return classify(error)
-    if by_status := _classify_by_http_status(error):
+    if by_status := _classify_by_http_status(error) or _classify_by_grpc_status(error):
         return by_status
+    if _has_transient_code(error):
+        return _TRANSIENT
     if str(getattr(error, "sqlite_errorname", "")).startswith(
         ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_FULL")
     ):
@@ -128,6 +160,21 @@ _DATABASE_CONNECTION_ERRORS: Final = frozenset(
     {("psycopg", "OperationalError"), ("psycopg2", "OperationalError")}
 )
 _TRANSIENT_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)}) - {501, 505}
+_TRANSIENT_GRPC_STATUSES: Final = frozenset(
+    {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL"}
+)
+_PERMANENT_GRPC_STATUSES: Final = frozenset(
+    {"INVALID_ARGUMENT", "NOT_FOUND", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED"}
+    | {"FAILED_PRECONDITION", "OUT_OF_RANGE", "UNIMPLEMENTED", "DATA_LOSS"}
+)
+_TRANSIENT_CLOSE_CODES: Final = frozenset({1001, 1011, 1012, 1013, 1014})  # IANA's WebSocket close codes.
+_EX_TEMPFAIL: Final = 75  # sysexits.h
+_TRANSIENT_AWS_CODE: Final = re.compile(
+    "Throttl|ThroughputExceeded|RequestLimitExceeded|TooManyRequests|RequestTimeout"
+)
+_TRANSIENT_MYSQL_ERRORS: Final = (1040, 1053, 1205, 1213, 2002, 2003, 2006, 2013)
+"""Too many connections, shutdown, lock timeout, deadlock, and failed or lost connections."""
+
 _TRANSIENT_ERRNOS: Final = frozenset(
     {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.EAGAIN, errno.EINTR, socket.EAI_AGAIN}
     | {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE}
@@ -141,6 +188,8 @@ _TRANSIENT_NAMES: Final = frozenset(
         ("asyncio", "IncompleteReadError"),
         ("botocore", "ConnectionError"),
         ("concurrent", "BrokenExecutor"),
+        ("dns", "NoNameservers"),
+        ("ftplib", "error_temp"),
         ("http", "IncompleteRead"),
         ("httpx", "NetworkError"),
         ("httpx", "RemoteProtocolError"),
@@ -149,7 +198,10 @@ _TRANSIENT_NAMES: Final = frozenset(
         ("httpx2", "RemoteProtocolError"),
         ("httpx2", "TimeoutException"),
         ("redis", "ConnectionError"),
+        ("redis", "ClusterDownError"),
+        ("redis", "ReadOnlyError"),
         ("redis", "TimeoutError"),
+        ("redis", "TryAgainError"),
         ("sqlalchemy", "DisconnectionError"),
         ("sqlalchemy", "TimeoutError"),
         ("requests", "ConnectionError"),
@@ -178,7 +230,7 @@ _PERMANENT_TYPES: Final = (
 _PERMANENT_NAME: Final = re.compile("Validation|Security|Budget")
 
 
-def _is_named(error: BaseException, names: frozenset[tuple[str, str]]) -> bool:
+def _is_named(error: BaseException, names: Container[tuple[str, str]]) -> bool:
     return any((base.__module__.partition(".")[0], base.__name__) in names for base in type(error).__mro__)
 
 
