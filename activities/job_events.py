@@ -33,7 +33,7 @@ class _JobFields(TypedDict):
 
 
 def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope | TemplatedEvent:
-    job, transition, error = decision.attempt, decision.transition, decision.error
+    job, transition, code = decision.attempt, decision.transition, decision.outcome.value
     if transition.verb is JobVerb.COMPLETE:
         return _build_completed_event(job, decision.summary)
     fields = _JobFields(
@@ -42,14 +42,16 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope | Templa
     failures = job.failures + transition.charged
     match transition.verb:
         case JobVerb.FAIL:
-            failed = scanning.JobFailed(**fields, reason=transition.reason, error=error, failures=failures)
+            failed = scanning.JobFailed(
+                **fields, reason=transition.reason, error_code=code, failures=failures
+            )
             return _wrap(_JOB.failed, failed, job)
         case JobVerb.REFUSE:
             return _wrap(_JOB.skipped, scanning.JobSkipped(**fields, reason=transition.reason), job)
         case JobVerb.RETRY:
             due_at = (now + transition.delay).astimezone(UTC).isoformat()
             retried = scanning.JobRetried(
-                **fields, failures=job.failures + 1, due_at=due_at, error=error, retry_job_id=None
+                **fields, failures=job.failures + 1, due_at=due_at, error_code=code, retry_job_id=None
             )
             return _wrap(_JOB.retried, retried, job)
         case _:

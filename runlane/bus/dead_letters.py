@@ -178,7 +178,7 @@ async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) 
             event_type=event.type,
             sequence=event.bus_seq,
             attempts=failure.attempts,
-            error=failure.error,
+            error_type=failure.error.partition(":")[0],
         )
         leaf, subject = EVENT_CATALOG.dead_letter.created, names.dead_letter_subject(letter_id)
         await outbox.insert(conn, [envelope(leaf, payload, workspace_id=event.workspace_id, subject=subject)])
@@ -236,7 +236,7 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
         event_type=row.type,
         sequence=row.bus_seq,
         has_succeeded=error is None,
-        error=error,
+        error_type=error and error.partition(":")[0],
     )
     event = envelope(
         EVENT_CATALOG.dead_letter.redriven,

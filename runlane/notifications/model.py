@@ -26,7 +26,7 @@ BULK_DIGEST_IDLE: Final = timedelta(minutes=10)
 MAX_DIGEST_AGE: Final = timedelta(hours=1)
 MAX_DIGEST_IDS: Final = 10
 
-_DETAIL_FIELDS: Final = ("name", "value", "url", "check_id", "step_id", "reason", "error")
+_DETAIL_FIELDS: Final = ("name", "value", "url", "check_id", "step_id", "reason", "error_type", "error")
 _MAX_TEXT_LENGTH: Final = 200
 
 

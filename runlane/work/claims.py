@@ -224,7 +224,7 @@ async def _recover_or_claim(
 
 def _recovery_event(row: Record) -> Envelope:
     if row["status"] == WorkStatus.FAILED:
-        return events.item_failed(row, QUARANTINED, _QUARANTINE_ERROR)
+        return events.item_failed(row, QUARANTINED, "work.quarantined")
     return events.item_released(row, AttemptOutcome.EXPIRED)
 
 

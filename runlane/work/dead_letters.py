@@ -99,7 +99,8 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
         [clean_usage(report.usage) for report in failures],
     )
     await sum_usage(conn, rows)
-    await outbox.insert(conn, [_failure_event(row) for row in rows])
+    by_token = {report.ref.token: report for report in failures}
+    await outbox.insert(conn, [_failure_event(row, by_token[row["token"]]) for row in rows])
     results = {}
     for row in rows:
         outcome = ReportOutcome.RETRIED if row["is_repeated"] else ReportOutcome.FAILED
@@ -110,10 +111,10 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
     return [results[ref] for ref in refs]
 
 
-def _failure_event(row: Record) -> Envelope:
+def _failure_event(row: Record, failure: AttemptFailure) -> Envelope:
     if row["is_repeated"]:
-        return events.item_retried(row, row["error"])
-    return events.item_failed(row, row["reason"], row["error"])
+        return events.item_retried(row, failure.error_code, failure.error_type)
+    return events.item_failed(row, row["reason"], failure.error_code, failure.error_type)
 
 
 _COLUMNS: Final = work_dead_letters.c

@@ -37,28 +37,36 @@ def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, objec
     return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
 
 
-def item_failed(row: Record, reason: str, error: str) -> Envelope:
+def item_failed(row: Record, reason: str, error_code: str, error_type: str | None = None) -> Envelope:
     """Build the event for a work item that has failed permanently."""
     payload = WorkItemFailed(
-        **_identify(row), reason=reason, error=error, failures=row["failures"], epoch=row["epoch"]
+        **_identify(row),
+        reason=reason,
+        error_type=error_type,
+        error_code=error_code,
+        failures=row["failures"],
+        epoch=row["epoch"],
     )
     return _event(EVENT_CATALOG.work_item.failed, payload, row, row["epoch"])
 
 
-def item_retried(row: Record, error: str) -> Envelope:
+def item_retried(row: Record, error_code: str, error_type: str | None = None) -> Envelope:
     """Build the event for a failed attempt that will be retried automatically."""
     payload = WorkItemRetried(
         **_identify(row),
         is_by_hand=False,
         failures=row["failures"],
         run_after=row["run_after"].isoformat(),
-        error=error,
+        error_type=error_type,
+        error_code=error_code,
     )
     return _event(EVENT_CATALOG.work_item.retried, payload, row, f"attempt/{row['attempt']}")
 
 
 def item_retried_manually(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
-    payload = WorkItemRetried(**_identify(row), is_by_hand=True, failures=0, run_after=None, error=None)
+    payload = WorkItemRetried(
+        **_identify(row), is_by_hand=True, failures=0, run_after=None, error_type=None, error_code=None
+    )
     leaf = EVENT_CATALOG.work_item.retried
     return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=audit.actor)
 

@@ -144,6 +144,8 @@ class AttemptFailure:
     delay: timedelta = timedelta(0)
     reason: str = "permanent"
     usage: Mapping[str, float] = field(default_factory=dict)
+    error_code: str = "work.permanent"
+    error_type: str | None = None  # The class of the handler's exception.
 
 
 @dataclass(frozen=True, slots=True)

@@ -228,6 +228,7 @@ class FailureMessage(_ResultMessage):
     message: Annotated[str, Field(max_length=MAX_MESSAGE_LENGTH)]
     traceback: Annotated[tuple[TracebackLine, ...], Field(max_length=MAX_TRACEBACK_LINES)] = ()
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]
+    error_type: Annotated[str, Field(max_length=MAX_CODE_LENGTH)] | None = None
     is_transient: bool
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
 
@@ -302,6 +303,7 @@ def build_failure(error: BaseException, retire: str = "") -> FailureMessage:
         message=_truncate_message(_storable(_describe(error))),
         traceback=lines[-MAX_TRACEBACK_LINES:],
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],
+        error_type=type(error).__name__[:MAX_CODE_LENGTH],
         is_transient=bool(classification.is_transient),
         delay_s=classification.delay.total_seconds(),
     )

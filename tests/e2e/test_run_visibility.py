@@ -238,9 +238,11 @@ async def test_planted_secrets_appear_in_no_event_log_history_or_delivery(
     ]
     # These show that the credentials did reach the places that were searched.
     traces = [
-        ("deliveries", "--password"),
+        ("deliveries", '"error_type":"CalledProcessError"'),
+        ("table work_item_details", "--password"),
+        ("table work_item_details", "postgresql://bob:***@db.test"),
         ("deliveries", "the password is ***"),
-        ("stream", "--password"),
+        ("stream", "CalledProcessError"),
         ("log work", "curl -u ana:*** https"),
         ("table outbox_batches", "curl -u ana:*** before"),
         ("table http_responses", "hello ***"),

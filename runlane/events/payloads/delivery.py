@@ -2,7 +2,7 @@
 
 from uuid import UUID
 
-from runlane.events.payloads.base import Count, ErrorText, Payload, Text
+from runlane.events.payloads.base import Count, ErrorName, ErrorText, Payload, Text
 
 
 class NotificationPayload(Payload):
@@ -62,7 +62,7 @@ class DeadLetterCreated(Payload):
     event_type: str
     sequence: Count
     attempts: Count
-    error: ErrorText
+    error_type: ErrorName
 
 
 class DeadLetterRedriven(Payload):
@@ -77,4 +77,4 @@ class DeadLetterRedriven(Payload):
     event_type: str
     sequence: Count
     has_succeeded: bool
-    error: ErrorText | None
+    error_type: ErrorName

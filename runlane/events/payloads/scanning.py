@@ -3,7 +3,7 @@
 from typing import Literal
 from uuid import UUID
 
-from runlane.events.payloads.base import Count, ErrorText, Payload, Text
+from runlane.events.payloads.base import Count, ErrorName, Payload, Text
 
 
 class SchedulePayload(Payload):
@@ -94,11 +94,12 @@ class JobCompleted(JobPayload):
 class JobFailed(JobPayload):
     """A job failed permanently, for a `reason` such as `budget` (all retries used up).
 
-    `failures` is the number of attempts that counted toward the retry limit.
+    `failures` is the number of attempts that counted toward the retry limit. `error_code` is the outcome of
+    the last attempt, such as `fatal`. The message is in `errors` of `GET /v1/jobs/{job_id}`.
     """
 
     reason: Text
-    error: ErrorText | None
+    error_code: ErrorName
     failures: Count
 
 
@@ -111,7 +112,7 @@ class JobRetried(JobPayload):
 
     failures: Count
     due_at: Text
-    error: ErrorText | None
+    error_code: ErrorName
     retry_job_id: UUID | None
 
 

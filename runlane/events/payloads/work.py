@@ -2,7 +2,7 @@
 
 from uuid import UUID
 
-from runlane.events.payloads.base import Count, ErrorText, Payload, Text
+from runlane.events.payloads.base import Count, ErrorName, Payload, Text
 
 
 class WorkItemPayload(Payload):
@@ -26,11 +26,13 @@ class WorkItemDone(WorkItemPayload):
 class WorkItemFailed(WorkItemPayload):
     """A work item failed permanently, for a `reason` such as `timeout`.
 
-    `epoch` is the number of times that the item has been retried manually.
+    `epoch` is the number of times that the item has been retried manually. `error_type` is the class of the
+    handler's exception, if there was one. The message is in `last_error` of `GET /v1/work-items/{item_id}`.
     """
 
     reason: Text
-    error: ErrorText
+    error_type: ErrorName
+    error_code: ErrorName
     failures: Count
     epoch: Count
 
@@ -44,7 +46,8 @@ class WorkItemRetried(WorkItemPayload):
     is_by_hand: bool
     failures: Count
     run_after: Text | None
-    error: ErrorText | None
+    error_type: ErrorName
+    error_code: ErrorName
 
 
 class WorkItemReleased(WorkItemPayload):

@@ -19,6 +19,7 @@ from uuid import UUID
 from runlane.events.redaction.command_lines import mask_arguments
 from runlane.events.redaction.credential_names import NameKind, classify_name
 from runlane.events.redaction.credential_shapes import MIN_SCAN_LENGTH, mask_embedded
+from runlane.events.redaction.encodings import mask_base64, mask_escaped
 from runlane.events.redaction.literal import has_credential_word, is_credential, mask_words_literally
 from runlane.events.redaction.named_values import ASSIGNED, has_name_hint
 from runlane.events.redaction.tokens import (
@@ -168,7 +169,11 @@ def scrub_text(text: str) -> str:
 
 
 def _mask_text(text: str) -> str:
-    masked = mask_words(mask_embedded(text), looks_random)
+    return mask_escaped(_mask_decoded_text(text), _mask_decoded_text)
+
+
+def _mask_decoded_text(text: str) -> str:
+    masked = mask_base64(mask_words(mask_embedded(text), looks_random))
     return mask_words_literally(masked) if _rule.is_strict else masked
 
 
@@ -180,7 +185,9 @@ def _mask_value(text: str) -> str:
     """
     masked = mask_embedded(text)
     bare = masked.strip()
-    return mask_words(masked, looks_random) if " " in bare or "\n" in bare else masked
+    if " " in bare or "\n" in bare:
+        masked = mask_words(masked, looks_random)
+    return mask_escaped(masked, mask_embedded)
 
 
 def _repeat_until_stable(mask: Callable[[str], str], text: str) -> str:

@@ -367,7 +367,7 @@ async def _retried_event(conn: Connection, job: JobSnapshot, copy_id: UUID, audi
         attempt=job.attempt,
         failures=job.failures,
         due_at=due_at.isoformat(),
-        error=None,
+        error_code=None,
         retry_job_id=copy_id,
     )
     return envelope(

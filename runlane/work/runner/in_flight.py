@@ -139,8 +139,8 @@ def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
 
 def timeout_result(item: InFlightItem) -> AttemptFailure:
     """Build the report for a work item that timed out, which is a permanent failure."""
-    error = f"work.timed_out: The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
-    return replace(_permanent_failure(item, error), reason="timeout")
+    error = f"The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
+    return replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
 
 
 def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
@@ -150,9 +150,9 @@ def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
     """
     if isinstance(error, RunlaneError):
         fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
-        return _permanent_failure(item, f"{error.code}: {error.detail}{fields}")
+        return _permanent_failure(item, error.code, f"{error.detail}{fields}")
     return _permanent_failure(
-        item, f"work.unwritable: PostgreSQL rejected the result ({type(error).__name__})."
+        item, "work.unwritable", f"PostgreSQL rejected the result ({type(error).__name__})."
     )
 
 
@@ -173,12 +173,19 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         item.limits.max_attempts,
         delay=retry_delay(claimed.failures + 1, f"{claimed.ref.id}/{claimed.attempt}", min_delay),
         usage=item.usage,
+        error_code=failure.code,
+        error_type=failure.error_type,
     )
 
 
-def _permanent_failure(item: InFlightItem, error: str) -> AttemptFailure:
+def _permanent_failure(item: InFlightItem, code: str, error: str) -> AttemptFailure:
     return AttemptFailure(
-        item.claimed.ref, error, is_transient=False, max_attempts=item.limits.max_attempts, usage=item.usage
+        item.claimed.ref,
+        f"{code}: {error}",
+        is_transient=False,
+        max_attempts=item.limits.max_attempts,
+        usage=item.usage,
+        error_code=code,
     )
 
 

@@ -268,7 +268,7 @@ async def test_stalled_client_is_disconnected_without_delaying_others(
     monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
     key = await add_key(pool, settings, workspace_id, "ann")
     hub = api.app.state.resources.events
-    sent = [failed(workspace_id, error="long enough " * 160) for _ in range(3_000)]
+    sent = [failed(workspace_id, reason="long enough " * 160) for _ in range(3_000)]
     async with served(api.app) as url, idling(url, key) as slow:
         quick = Reader(f"{url}{EVENTS}?type=job", key)
         async with reading(quick):

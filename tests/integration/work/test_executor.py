@@ -131,6 +131,9 @@ async def test_only_a_transient_failure_is_retried_with_backoff(work_runner: Run
     assert "there is no such thing" in details["last_error"]
     assert "sample_handlers.py" in details["last_error"]
     assert details["usage"] == {"tokens": 7}
+    event = await work_runner.pool.fetchval("SELECT data FROM outbox WHERE type = 'work_item.failed'")
+    assert (event["error_type"], event["error_code"]) == ("PermanentError", "script.unknown")
+    assert "there is no such thing" not in str(event)
 
 
 async def test_follow_ups_are_enqueued_when_their_parent_completes(work_runner: RunnerHarness) -> None:

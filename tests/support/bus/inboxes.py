@@ -14,12 +14,12 @@ from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from tests.support.bus.event_bus import produce
 
 
-def failed(workspace_id: UUID, run_id: UUID | None = None, error: str = "no") -> Envelope:
+def failed(workspace_id: UUID, run_id: UUID | None = None, reason: str = "fatal") -> Envelope:
     """Build a `job.failed` event, which has medium severity."""
     job = uuid4()
     payload = scanning.JobFailed(
         job_id=job, run_id=run_id or job, step_id="ports", tool_id="portprobe", attempt=1,
-        reason="fatal", error=error, failures=1,
+        reason=reason, error_code="fatal", failures=1,
     )  # fmt: skip
     subject = names.job_subject(job)
     return envelope(EVENT_CATALOG.job.failed, payload, workspace_id=workspace_id, subject=subject)

@@ -12,7 +12,8 @@ PASSWORD = "Zq7madeUp42x"
 def run_command() -> None:
     print(f"curl -u ana:{PASSWORD} https://lab.test", flush=True)  # noqa: T201
     logging.getLogger(__name__).warning("headers: %r", [(b"x-api-key", PASSWORD.encode())])
-    subprocess.run(["false", "--password", PASSWORD], check=True)
+    encoded = [f"postgresql%3A%2F%2Fbob%3A{PASSWORD}%40db.test", f"access_token%253D{PASSWORD}"]
+    subprocess.run(["false", "--password", PASSWORD, *encoded], check=True)
 
 
 @task

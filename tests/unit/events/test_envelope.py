@@ -31,7 +31,7 @@ TIMESTAMP = datetime(2026, 11, 30, 10, 0, 0, 5, tzinfo=UTC)
 def failed(error: str | None, reason: str = "budget") -> scanning.JobFailed:
     return scanning.JobFailed(
         job_id=JOB, run_id=JOB, step_id="ports", tool_id="portprobe", attempt=4,
-        reason=reason, error=error, failures=4,
+        reason=reason, error_code=error, failures=4,
     )  # fmt: skip
 
 
@@ -92,7 +92,7 @@ def test_data_is_plain_json() -> None:
 
     assert event.data == {
         "job_id": str(JOB), "run_id": str(JOB), "step_id": "ports", "tool_id": "portprobe", "attempt": 4,
-        "reason": "budget", "error": None, "failures": 4,
+        "reason": "budget", "error_code": None, "failures": 4,
     }  # fmt: skip
     assert event.attributes == {}
 
@@ -131,16 +131,24 @@ def test_error_is_redacted_before_truncation() -> None:
     token = "T" * 60
     text = "x" * (base.MAX_ERROR_LENGTH - 30) + " " + token
 
-    event = envelope(EVENT_CATALOG.job.failed, failed(text), workspace_id=WORKSPACE, subject=SUBJECT)
+    leaf = EVENT_CATALOG.integration.endpoint.disabled
+    payload = leaf.payload(integration_id=JOB, kind="webhook", name="siem", error=text)
+
+    event = envelope(leaf, payload, workspace_id=WORKSPACE, subject=SUBJECT)
 
     assert "T" not in str(event.data["error"])
     assert str(event.data["error"]).endswith("***")
 
 
-def test_untrusted_text_is_sanitized_and_truncated() -> None:
-    payload = failed("a\x00b\ud800c", reason="r" * 10_000)
+@pytest.mark.parametrize("code", ["some text", "token%3Dabc", "x" * 101])
+def test_free_text_cannot_pass_as_an_error_code(code: str) -> None:
+    assert failed(code).error_code is None
 
-    assert payload.error == "a\ufffdb\ufffdc"
+
+def test_untrusted_text_is_sanitized_and_truncated() -> None:
+    payload = failed(None, reason="a\x00b\ud800c" + "r" * 10_000)
+
+    assert payload.reason.startswith("a\ufffdb\ufffdcr")
     assert len(payload.reason) == base.MAX_TEXT_LENGTH
 
 
@@ -179,7 +187,7 @@ def test_an_entry_has_a_field_for_each_attribute() -> None:
         "datacontenttype": "application/json",
         "data": (
             f'{{"job_id":"{JOB}","run_id":"{JOB}","step_id":"ports","tool_id":"portprobe","attempt":4,'
-            '"reason":"budget","error":"é","failures":4}'
+            '"reason":"budget","error_code":"é","failures":4}'
         ),
     }
 
