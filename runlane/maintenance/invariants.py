@@ -195,10 +195,16 @@ INVARIANTS: Final = (
     Invariant(
         "I6.subjects_keep_their_order",
         "Events with the same subject are published in the order they were written.",
+        # The order comes from a lock on the subject. Events that change nothing in their subject take none,
+        # so concurrent ones may commit either way. `target.scan.*` events have a lock of their own.
         """
         SELECT id AS offender FROM (
           SELECT id, bus_seq, lag(id) OVER same AS earlier, lag(bus_seq) OVER same AS earlier_seq
-          FROM outbox WINDOW same AS (PARTITION BY subject ORDER BY id)
+          FROM outbox
+          WHERE (NOT starts_with(subject, 'workspace/') OR starts_with(type, 'workspace.'))
+            AND type NOT IN ('operator.acted', 'report.exported', 'workflow.trigger.stopped')
+            AND type <> 'worker.rejected'
+          WINDOW same AS (PARTITION BY subject, starts_with(type, 'target.scan.') ORDER BY id)
         ) AS o
         WHERE earlier IS NOT NULL AND bus_seq IS NOT NULL AND (earlier_seq IS NULL OR earlier_seq >= bus_seq)
         """,

@@ -89,8 +89,7 @@ async def emit_project_run_event(
             {RunVerb.START: leaves.started, RunVerb.COMPLETE: leaves.completed}.get(verb, leaves.failed),
             ProjectRun(project_id=project_id, name=name, run_id=run_id, reason=reason),
             workspace_id=workspace_id,
-            subject=names.project_subject(project_id),
-            ordinal=str(run_id),
+            subject=names.run_subject(run_id),  # Only the run is locked, so only its events are ordered.
             hops=hops,
         )
         await outbox.insert(conn, [event])
