@@ -11,6 +11,7 @@ from api.schemas import ReasonRequest, ResponseModel, StepName, ToolId
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
+from runlane.tools import Category
 
 
 class PendingCheck(ResponseModel):
@@ -219,10 +220,15 @@ class JobQuery(PageQuery):
         default_factory=list, max_length=6, description="Filter by status. Repeatable."
     )
     retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
+    worker: UUID | None = Field(None, description="Only jobs that this scan worker is running or ran last.")
+    asset: UUID | None = Field(None, description="Only jobs that scan this asset or one of its services.")
+    category: Category | None = Field(None, description="Only jobs whose tool has this category.")
 
     @property
     def filters(self) -> JobFilter:
-        return JobFilter(self.run, self.step, self.tool, self.status, self.retried)
+        return JobFilter(
+            self.run, self.step, self.tool, self.status, self.retried, self.worker, self.asset, self.category
+        )
 
 
 class ResultQuery(BaseModel):

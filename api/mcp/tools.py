@@ -140,7 +140,7 @@ async def list_work_items(access: Access, arguments: ListItemsArguments) -> List
 async def get_work_item(access: Access, arguments: GetItemArguments) -> GetItemResult:
     """Get a work item with its payload, its attempts and the items that block it.
 
-    `last_error` explains a failure. `attempts` shows which worker ran the item and when. `blocked_by` lists
+    `last_error` explains a failure. `attempt_history` shows who ran the item and when. `blocked_by` lists
     the items that a pending item is waiting for; retry any failed ones first.
     """
     found = await queries.get_item(access.conn, access.workspace_id, arguments.id)

@@ -159,7 +159,8 @@ class WorkItem(ResponseModel):
     source: str | None
     open_deps: int = Field(description="Number of dependencies that are not done.")
     run_after: datetime
-    attempt: int = Field(description="Number of claims so far. Never reset.")
+    attempt: int = Field(description="Identifies the latest attempt in logs and events. Never reset.")
+    attempts: int = Field(description="Number of attempts since the item was enqueued or retried manually.")
     failures: int = Field(description="Transient failures that count toward the attempt limit.")
     epoch: int = Field(description="Number of manual retries so far.")
     worker: str | None = Field(description="The worker that claimed the item last.")
@@ -234,7 +235,7 @@ class WorkItemDetail(WorkItem):
     provenance: object
     usage: object = Field(description="Usage totals over all attempts, by counter name.")
     progress: object
-    attempts: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
+    attempt_history: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
     dead_letters: list[WorkDeadLetterSummary]
     dependencies: list[RelatedWorkItem]
     dependents: list[RelatedWorkItem] = Field(description="The first 1,000 items that depend on this one.")

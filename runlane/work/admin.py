@@ -103,7 +103,7 @@ WITH chosen AS MATERIALIZED (
 )
 UPDATE work_items w
 SET status = '{WorkStatus.RUNNABLE}', run_after = clock_timestamp(), failures = 0, losses = 0,
-    priority = w.priority - w.aged, aged = 0,
+    priority = w.priority - w.aged, aged = 0, earlier_attempts = w.attempt,
     epoch = w.epoch + 1, lease_token = NULL, worker = NULL, reason = NULL, ended_at = NULL, archived_at = NULL
 FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
 RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, old.archived_at IS NOT NULL AS was_archived
@@ -142,7 +142,7 @@ async def retry_items(
 ) -> list[UUID]:
     """Requeue up to `CHUNK_SIZE` failed work items that match `selector`, and return their ids.
 
-    Call this repeatedly until the result is empty. Each item's lease, last error and failure count are
+    Call this repeatedly until the result is empty. Each item's lease, last error and attempt count are
     cleared, and it is restored from the archive if necessary. Its entry in the history of permanent failures
     (dead letters) is kept.
 

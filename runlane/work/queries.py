@@ -67,6 +67,7 @@ class WorkItemRow:
     open_deps: int
     run_after: datetime
     attempt: int
+    attempts: int
     failures: int
     epoch: int
     worker: str | None
@@ -102,7 +103,7 @@ class WorkItemDetailRow(WorkItemRow):
     provenance: Any
     usage: Any
     progress: Any
-    attempts: list[dict[str, object]]  # Rows of `work_attempts` in the JSON form that the archive stores.
+    attempt_history: list[dict[str, object]]  # Rows of `work_attempts` in the archive's JSON form.
     dead_letters: list[WorkDeadLetterRow]
     dependencies: list[RelatedItemRow]
     dependents: list[RelatedItemRow]
@@ -161,7 +162,8 @@ _LAST_ERROR: Final = func.coalesce(
     _lookup(work_item_details, work_item_details.c.last_error),
     _lookup(work_item_archive, work_item_archive.c.details["last_error"].astext),
 )
-_SELECT: Final = select(*query.columns(work_items, WorkItemRow, last_error=_LAST_ERROR))
+_ATTEMPTS: Final = work_items.c.attempt - work_items.c.earlier_attempts
+_SELECT: Final = select(*query.columns(work_items, WorkItemRow, attempts=_ATTEMPTS, last_error=_LAST_ERROR))
 
 
 # Indexes: work_items_ended, which is read without the table, and work_items_list.
@@ -241,7 +243,7 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
     attempts = row["attempts"][-MAX_LIST_LENGTH:]
     for attempt in attempts:
         del attempt["token"]
-    return details | {"attempts": attempts}
+    return details | {"attempt_history": attempts}
 
 
 async def _follow_edges(

@@ -20,6 +20,7 @@ class WorkItemSummary(Resource):
 
 class WorkItem(WorkItemSummary):
     attempt: int
+    attempts: int
     payload: Any
     result: Any
     usage: Any

@@ -62,7 +62,7 @@ async def list_jobs(context: Context) -> View:
     table = Table(found.items, JOB_COLUMNS, empty="No jobs yet. A scan creates one for each tool and host.")
     return View(
         "Jobs",
-        [Filters(JobQuery, ["tool", "status", "retried"]), table, Pager(found.next)],
+        [Filters(JobQuery, ["tool", "category", "status", "retried"]), table, Pager(found.next)],
         tabs=run_tabs(query.run),
     )
 

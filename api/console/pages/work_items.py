@@ -36,7 +36,7 @@ async def list_items(context: Context) -> View:
         _KIND,
         Column("Source", "source"),
         Column("Last error", "last_error"),
-        Column("Attempts", "attempt", "xs"),
+        Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
     empty = "No work items yet. Background work from Runlane and your applications appears here."
@@ -74,7 +74,7 @@ async def show_item(context: Context, item_id: UUID) -> View:
         Facts(facts),
         Text("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
-        Table(item.attempts[::-1], attempt_columns, title="Attempts", key="attempt"),
+        Table(item.attempt_history[::-1], attempt_columns, title="Attempts", key="attempt"),
         Table(item.dependencies, related, title="Depends on"),
         Table(item.dependents, related, title="Needed by"),
         Text("Progress", item.progress),

@@ -73,16 +73,22 @@ def list_jobs(
         list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
     ] = None,
     retried: Annotated[bool, typer.Option("--retried", help="Show only jobs with several attempts.")] = False,
+    worker: Annotated[
+        str | None, typer.Option("--worker", help="Filter by scan worker (ID or ID suffix).")
+    ] = None,
+    asset: Annotated[str | None, typer.Option("--asset", help="Filter by asset (ID or ID suffix).")] = None,
+    category: Annotated[str | None, typer.Option("--category", help="Filter by tool category.")] = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List jobs, newest first."""
     query: dict[str, str | int | list[str]] = {"status": status or []}
-    query |= without_none(step=step, tool=tool, retried="true" if retried else None)
-    if run is not None:
-        with open_client() as client:
-            query["run"] = client.resolve("/v1/runs", run)
+    query |= without_none(step=step, tool=tool, category=category, retried="true" if retried else None)
+    for name, reference in {"run": run, "worker": worker, "asset": asset}.items():
+        if reference is not None:
+            with open_client() as client:
+                query[name] = client.resolve(f"/v1/{name}s", reference)
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
 

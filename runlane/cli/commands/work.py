@@ -34,7 +34,7 @@ MAX_BULK_SIZE: Final = 1_000
 
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("LANE", "lane"), Column("STATUS", "status"),
-    Column("PRIORITY", "priority"), Column("ATTEMPT", "attempt"), Column("SOURCE", "source"),
+    Column("PRIORITY", "priority"), Column("ATTEMPTS", "attempts"), Column("SOURCE", "source"),
     Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
     Column("ERROR", "last_error", first_line_only=True),
 )  # fmt: skip
@@ -45,7 +45,7 @@ MORE_COLUMNS = (
 )  # fmt: skip
 RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {
-    "attempts": (
+    "attempt_history": (
         Column("ATTEMPT", "attempt"), Column("WORKER", "worker"), Column("CLAIMED", "claimed_at"),
         Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("ERROR", "error"),
     ),

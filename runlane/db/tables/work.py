@@ -42,6 +42,7 @@ work_items = table(
     nullable("ended_at", Timestamp),
     nullable("archived_at", Timestamp),
     required("aged", sa.Integer, default="0"),  # Priority gained through ageing.
+    required("earlier_attempts", sa.Integer, default="0"),  # Claims before the latest manual retry.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),

@@ -33,6 +33,9 @@ class _WorkflowStep(Branch):
     failed: Final = transient(
         "workflow.step.failed", automation.StepPayload, Severity.LOW, _RUNS, outbound=True
     )
+    skipped: Final = transient(
+        "workflow.step.skipped", automation.StepPayload, Severity.LOW, _RUNS, outbound=True
+    )
     cancelled: Final = transient(
         "workflow.step.cancelled", automation.StepPayload, Severity.INFO, _CANCEL, outbound=True
     )

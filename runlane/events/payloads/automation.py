@@ -57,7 +57,7 @@ class RunPayload(Payload):
 
 
 class StepPayload(Payload):
-    """A step of a scan run completed, failed or was cancelled."""
+    """A step of a scan run completed, failed, was cancelled, or was skipped for lack of a step it needs."""
 
     run_id: UUID
     step_id: Text

@@ -61,6 +61,9 @@ class JobFilter:
     tool_id: str | None = None
     status: Sequence[JobStatus] = ()
     retried: bool = False
+    worker_id: UUID | None = None
+    asset_id: UUID | None = None
+    category: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +110,7 @@ async def list_jobs(
     """Return one page of a workspace's jobs that match `filters`."""
     # Uses the primary key, or the index on (run_id, step_id, ...) when filtering by run.
     ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
+    ids |= {"worker_id": filters.worker_id, "asset_id": filters.asset_id, "category": filters.category}
     conditions = [jobs.c[name] == value for name, value in ids.items() if value is not None]
     if filters.status:
         conditions.append(jobs.c.status.in_(filters.status))

@@ -233,12 +233,13 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
 async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> None:
     """Mark the given steps and their jobs as skipped, because the steps can never start. Idempotent."""
     now, reason = query.clock_timestamp(), "upstream_failed"
-    await query.execute(
+    steps = await query.fetch_records(
         conn,
         update(run_steps)
         .where(run_steps.c.run_id == run_id, query.any_of(run_steps.c.step_id, step_ids))
         .where(status_allows(run_steps, StepVerb.SKIP))
-        .values(status=StepStatus.SKIPPED, closed_at=now, jobs_failed=0),
+        .values(status=StepStatus.SKIPPED, closed_at=now, jobs_failed=0)
+        .returning(*run_steps.c["workspace_id", "step_id", "tool_id", "jobs_total"]),
     )
     rows = await query.fetch_records(
         conn,
@@ -248,7 +249,14 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
         .values(status=JobStatus.SKIPPED, completed_at=now, reason=reason, dispatch_id=None)
         .returning(*jobs.c["id", "workspace_id", "step_id", "tool_id", "attempt"]),
     )
-    await outbox.insert(conn, [job_skipped_event(row, run_id, reason) for row in rows])
+    events = [job_skipped_event(row, run_id, reason) for row in rows]
+    for workspace_id, step_id, tool_id, total in steps:
+        payload = StepPayload(
+            run_id=run_id, step_id=step_id, tool_id=tool_id, jobs_total=total or 0, jobs_failed=0
+        )
+        leaf, subject = EVENT_CATALOG.workflow.step.skipped, names.step_subject(run_id, step_id)
+        events.append(envelope(leaf, payload, workspace_id=workspace_id, subject=subject))
+    await outbox.insert(conn, events)
 
 
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:

@@ -110,10 +110,11 @@ async def test_failed_item_can_be_listed_inspected_and_retried(
 
     assert [(entry["id"], entry["last_error"]) for entry in page["items"]] == [(failed, "disk is full")]
     assert (shown["id"], shown["last_error"], shown["partial"]) == (failed, "disk is full", [])
-    assert [entry["outcome"] for entry in shown["attempts"]] == ["failed"]
+    assert [entry["outcome"] for entry in shown["attempt_history"]] == ["failed"]
     assert (done["id"], done["status"], done["changed"]) == (failed, "runnable", True)
     assert "queued, not done" in done["note"]
     assert (after["status"], after["last_error"], after["failures"]) == ("runnable", None, 0)
+    assert (page["items"][0]["attempts"], after["attempts"]) == (1, 0)
 
 
 async def test_retry_is_audited_like_the_rest_route(
@@ -159,9 +160,9 @@ async def test_large_item_history_is_truncated(url: str, caller: Caller, queue: 
         shown = await call_tool(client, "get_work_item", id=str(large))
         page = await call_tool(client, "list_work_items", status="failed")
 
-    assert set(shown["partial"]) == {"payload", "attempts", "dead_letters", "dependents"}
+    assert set(shown["partial"]) == {"payload", "attempt_history", "dead_letters", "dependents"}
     assert (shown["payload"], shown["last_error"]) == ({}, error)
-    assert [entry["attempt"] for entry in shown["attempts"]] == list(range(4, 14))
+    assert [entry["attempt"] for entry in shown["attempt_history"]] == list(range(4, 14))
     assert len(json.dumps(shown)) < 30_000
     assert page["items"][0]["last_error"] == error[:500] + "…"
 

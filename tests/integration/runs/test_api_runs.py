@@ -272,6 +272,33 @@ async def test_lists_filter_by_status_run_step_and_tool(api: ApiHarness, caller:
     assert await ids("/v1/jobs?tool=portprobe") == []
 
 
+@pytest.mark.parametrize("name", ["worker", "asset", "category"])
+async def test_jobs_can_be_looked_up_by(api: ApiHarness, caller: Caller, pool: Pool, name: str) -> None:
+    target = await api.add_target(caller)
+    wanted, _ = [await api.start_run(caller, target) for _ in range(2)]
+    await caller.http.post(f"/v1/runs/{wanted}/cancel")
+    (job,) = await pool.fetch(
+        """
+        WITH worker AS (
+          INSERT INTO workers (scope, workspace_id, name, token_digest)
+          VALUES ('workspace', $1, 'w', sha256('w')) RETURNING id
+        ), asset AS (
+          INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+          VALUES ($1, $2, 'wanted.test', now(), now()) RETURNING id
+        )
+        UPDATE jobs SET worker_id = (TABLE worker), asset_id = (TABLE asset), category = 'screenshot'
+        WHERE run_id = $3 RETURNING worker_id AS worker, asset_id AS asset, category
+        """,
+        caller.workspace_id,
+        UUID(target),
+        UUID(wanted),
+    )
+
+    found = (await caller.http.get(f"/v1/jobs?{name}={job[name]}")).json()
+
+    assert [each["run_id"] for each in found["items"]] == [wanted]
+
+
 async def test_job_shows_attempts_and_errors(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]

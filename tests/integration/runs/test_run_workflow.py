@@ -55,6 +55,8 @@ async def test_failed_step_skips_only_its_dependents(
         "SELECT step_id, status FROM run_steps WHERE run_id = $1", run_id
     )
     assert dict(map(tuple, steps)) == {"a": "failed", "b": "skipped", "c": "skipped", "side": "completed"}
+    announced = "SELECT array_agg(data ->> 'step_id') FROM outbox WHERE type = 'workflow.step.skipped'"
+    assert sorted(await deployed_harness.pool.fetchval(announced)) == ["b", "c"]
     assert await deployed_harness.value("SELECT count(*) FROM job_error_logs") == 3
 
 

@@ -240,7 +240,7 @@ async def test_item_details_include_history_but_no_lease_token(queue: QueueHarne
     found = await fetch_item(api_pool, queue, failed)
 
     assert (found["status"], found["last_error"], found["payload"]) == ("failed", "it broke", {"doc": 1})
-    assert [attempt["outcome"] for attempt in found["attempts"]] == ["failed"]
+    assert [attempt["outcome"] for attempt in found["attempt_history"]] == ["failed"]
     assert [letter["reason"] for letter in found["dead_letters"]] == ["permanent"]
     (dependency,) = (await fetch_item(api_pool, queue, waiting))["dependencies"]
     assert (dependency["id"], dependency["status"]) == (failed, "failed")

@@ -207,13 +207,14 @@ async def test_item_history_is_the_same_after_archiving(caller: Caller, queue: Q
     archived = await read(caller, f"/{failed}")
 
     assert (detail["status"], detail["last_error"], detail["usage"]) == ("failed", "it broke", {"tokens": 3})
-    (attempt,) = detail["attempts"]
+    (attempt,) = detail["attempt_history"]
     assert (attempt["worker"], attempt["outcome"], attempt["error"]) == ("w1", "failed", "it broke")
     assert [entry["reason"] for entry in detail["dead_letters"]] == ["permanent"]
     assert (detail["archived_at"], archived["archived_at"] is None) == (None, False)
     moments = {"claimed_at", "lease_until", "ended_at"}
     same = [
-        {n: v for n, v in entry["attempts"][0].items() if n not in moments} for entry in (detail, archived)
+        {n: v for n, v in entry["attempt_history"][0].items() if n not in moments}
+        for entry in (detail, archived)
     ]
     assert same[0] == same[1]
     assert str(token) not in str(detail)
@@ -232,7 +233,11 @@ async def test_item_archived_during_a_read_is_returned_complete(
     monkeypatch.setattr(work_queries, "_fetch_details", archived_first)
     detail = await read(caller, f"/{failed}")
 
-    assert (detail["archived_at"], detail["last_error"], len(detail["attempts"])) == (None, "it broke", 1)
+    assert (detail["archived_at"], detail["last_error"], len(detail["attempt_history"])) == (
+        None,
+        "it broke",
+        1,
+    )
 
 
 async def test_long_history_is_truncated_to_the_latest_attempts(
@@ -248,8 +253,8 @@ async def test_long_history_is_truncated_to_the_latest_attempts(
     await queue.archive()
     archived = await read(caller, f"/{added}")
 
-    assert [entry["attempt"] for entry in detail["attempts"]] == [2, 3]
-    assert [entry["attempt"] for entry in archived["attempts"]] == [2, 3]
+    assert [entry["attempt"] for entry in detail["attempt_history"]] == [2, 3]
+    assert [entry["attempt"] for entry in archived["attempt_history"]] == [2, 3]
 
 
 async def test_blockers_are_found_through_pending_dependencies(caller: Caller, queue: QueueHarness) -> None:
