@@ -19,12 +19,12 @@ from prometheus_client import Histogram
 from temporalio import activity
 
 from activities.failures import translate_errors
-from activities.fair_semaphore import FairSemaphore
 from activities.heartbeats import send_heartbeats
 from runlane.bus import outbox
 from runlane.core import tracing
 from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
+from runlane.core.fair_semaphore import FairSemaphore
 from runlane.db.connection import Pool
 from runlane.events import scrub_text
 from runlane.integrations.deliveries import release_sender

@@ -9,7 +9,7 @@ from temporalio.exceptions import ApplicationError
 
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 
 DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
 MAX_TEXT_CHARS = 4_000
@@ -44,8 +44,8 @@ class SafeFailureConverter(DefaultFailureConverter):
         super().to_failure(exception, payload_converter, failure)
         current = failure
         while True:
-            current.message = scrub_text(current.message)[:MAX_TEXT_CHARS]
-            current.stack_trace = scrub_text(current.stack_trace)[:MAX_TEXT_CHARS]
+            current.message = scrub_excerpt(current.message, MAX_TEXT_CHARS)
+            current.stack_trace = scrub_excerpt(current.stack_trace, MAX_TEXT_CHARS)
             if not current.HasField("cause"):
                 return
             current = current.cause

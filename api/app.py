@@ -27,7 +27,7 @@ from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
 from api.limits.routes import router as limits
 from api.members.routes import router as members
-from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
+from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
@@ -96,10 +96,11 @@ def create_app(settings: Settings) -> FastAPI:
         redirect_slashes=False,
     )
     # Middleware added last runs first, so every rejection becomes a problem document with a request id.
-    app.add_middleware(BodyLimitMiddleware, limit_bytes=settings.body_limit_bytes)
+    app.add_middleware(RequestLimitMiddleware, limit_bytes=settings.body_limit_bytes)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
+    app.add_middleware(SecurityHeadersMiddleware, headers=API_HEADERS)
     app.add_middleware(TelemetryMiddleware)
     # Mounted first, so that console requests are not compared with every API route.
     app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))

@@ -19,7 +19,6 @@ from api.resources import Resources
 from runlane.bus.audit import AuditAction
 from runlane.core import names
 from runlane.core.errors import RateLimited, Unauthenticated
-from runlane.db.connection import Connection, workspace_transaction
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import TokenGeneration, Worker
@@ -101,19 +100,20 @@ async def _authenticate(path: str, credential: str, resources: Resources) -> Cal
     if not credential:
         raise _missing_token() if is_worker_path else _missing_key()
     is_enrollment = path == _JOIN_PATH and not credential.startswith(fleet_service.TOKEN_PREFIX)
+    if is_worker_path and not is_enrollment:
+        return await _authenticate_worker(resources, credential, path)
     async with resources.system_pool.acquire() as conn:
-        if is_worker_path and not is_enrollment:
-            return await _authenticate_worker(conn, credential, path, resources.pepper)
         return await api_keys.authenticate(conn, credential, resources.pepper)
 
 
-async def _authenticate_worker(conn: Connection, credential: str, path: str, pepper: bytes) -> Worker:
-    worker = await fleet_service.authenticate(conn, credential, pepper)
+async def _authenticate_worker(resources: Resources, credential: str, path: str) -> Worker:
+    async with resources.system_pool.acquire() as conn:
+        worker = await fleet_service.authenticate(conn, credential, resources.pepper)
     if path == _JOIN_PATH:
         credentials.reject_replaced_token(worker)
     if worker.token_generation is TokenGeneration.NEXT:
-        async with conn.transaction():
-            await credentials.replace_token(conn, worker, credential, pepper)
+        async with resources.system_connection(worker.workspace_id) as writer, writer.transaction():
+            await credentials.replace_token(writer, worker, credential, resources.pepper)
     return worker
 
 
@@ -128,7 +128,7 @@ async def _audit_session_cookie(request: Request, resources: Resources) -> None:
     with suppress(RateLimited):
         resources.rate_limits.cookie_audits.consume(session.member_id)
         value = f"Session cookie sent to {quote(request.scope['path'])[:200]}"
-        async with workspace_transaction(resources.api_pool, session.workspace_id) as conn:
+        async with resources.transaction(session.workspace_id) as conn:
             await sessions.record_member_action(
                 conn, session.member, AuditAction.MEMBER_REQUEST_REFUSED, value
             )

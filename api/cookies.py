@@ -17,7 +17,9 @@ SESSION_COOKIE: Final = "session"
 
 
 def is_https(request: Request) -> bool:
-    return request.url.scheme == "https" or _get_resources(request).settings.browser_url.startswith("https:")
+    return request.scope.get("scheme") == "https" or _get_resources(request).settings.browser_url.startswith(
+        "https:"
+    )
 
 
 def _cookie_name(request: Request, name: str) -> str:

@@ -16,7 +16,7 @@ from api.authentication import get_principal
 from api.resources import Resources
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Forbidden, Invalid
-from runlane.db.connection import Connection, workspace_transaction
+from runlane.db.connection import Connection
 from runlane.db.idempotency import IdempotentRequest, hash_body
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.events import Actor
@@ -96,7 +96,7 @@ def require_workspace(principal: Principal, scope: Scope) -> UUID:
 async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
     """Check that the caller's API key has the permission `scope`, and open a transaction in its workspace."""
     workspace_id = require_workspace(principal, scope)
-    async with workspace_transaction(get_resources(request).api_pool, workspace_id) as conn:
+    async with get_resources(request).transaction(workspace_id) as conn:
         yield Access(conn, workspace_id, principal, get_traceparent(request))
 
 
@@ -258,7 +258,7 @@ class JobReader:
     workspace_id: UUID
 
     def transaction(self) -> AbstractAsyncContextManager[Connection]:
-        return workspace_transaction(self.resources.api_pool, self.workspace_id)
+        return self.resources.transaction(self.workspace_id)
 
 
 def _job_reader(

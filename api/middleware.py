@@ -1,23 +1,40 @@
-"""Middleware for request ids and the body size limit."""
+"""Middleware for request ids, security headers and the limits of a request."""
 
+import asyncio
 import re
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack
+from io import BytesIO
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import IO, Final
 from uuid import uuid4
 
 import structlog
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from api.cookies import is_https
+from api.resources import Resources
 from runlane.core import names
-from runlane.core.errors import TooLarge
+from runlane.core.errors import Refused, TooLarge
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 
+API_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+LARGE_BODY_BYTES: Final = 64 * 1024
+BODY_TIMEOUT_S: Final = 300.0
+ABANDON_AFTER_S: Final = 1.0
+"""Younger requests are never cancelled: interrupting a statement costs more than letting a quick one end."""
+
+_HSTS: Final = "max-age=31536000"
 _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
     "/v1/knowledge/uploads": MAX_DOCUMENT_BYTES,
 }
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
+
+log = structlog.get_logger(__name__)
 
 
 def get_request_id(scope: Scope) -> str:
@@ -50,40 +67,112 @@ class RequestIdMiddleware:
             await self._app(scope, receive, send_with_id)
 
 
-class BodyLimitMiddleware:
-    """Middleware that buffers the body and raises `TooLarge` as soon as it exceeds `limit_bytes`."""
+class SecurityHeadersMiddleware:
+    """Middleware that adds `headers` to each response unless they are set, and HSTS (RFC 6797) for HTTPS."""
+
+    def __init__(self, app: ASGIApp, headers: Mapping[str, str]) -> None:
+        self._app = app
+        self._headers = headers
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                for name, value in self._headers.items():
+                    headers.setdefault(name, value)
+                if is_https(Request(scope)):
+                    headers["Strict-Transport-Security"] = _HSTS
+            await send(message)
+
+        await self._app(scope, receive, send_with_headers)
+
+
+class RequestLimitMiddleware:
+    """Middleware that receives the body within its limits, and cancels a request whose client has left.
+
+    It raises `TooLarge` as soon as a body exceeds `limit_bytes`. Uploads and large bodies wait for their
+    workspace's share of the process. The body of an import is in the file `request.state.body_path`.
+    """
 
     def __init__(self, app: ASGIApp, *, limit_bytes: int) -> None:
         self._app = app
         self._limit_bytes = limit_bytes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers = Headers(scope=scope) if scope["type"] == "http" else Headers()
-        if not ("content-length" in headers or "transfer-encoding" in headers):
+        if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        limit_bytes = _UPLOAD_LIMITS.get(scope["path"], self._limit_bytes)
-        body = await self._read(headers.get("content-length", ""), receive, limit_bytes)
-        if body is not None:
-            await self._app(scope, _replay(body, receive), send)
+        resources: Resources = scope["app"].state.resources
+        caller, path = scope["state"].get("caller"), scope["path"]
+        workspace_id = caller.workspace_id if caller else None
+        limit_bytes = _UPLOAD_LIMITS.get(path, self._limit_bytes)
+        length = Headers(scope=scope).get("content-length", "")
+        if length.isascii() and length.isdigit():
+            _check_size(int(length[:20]), limit_bytes)
+        async with AsyncExitStack() as stack:
+            buffer = BytesIO()
+            sink: IO[bytes] = buffer
+            if path in _UPLOAD_LIMITS:
+                await stack.enter_async_context(resources.uploads.acquire(workspace_id))
+            if path == names.IMPORTS_PATH:
+                sink = stack.enter_context(NamedTemporaryFile(prefix="runlane-import-"))  # noqa: SIM115
+                scope["state"]["body_path"] = Path(sink.name)
+            if not await _read_body(receive, sink, limit_bytes):
+                return
+            # A GET's body is never parsed, and a stream would keep the slot for an hour.
+            body = b"" if scope["method"] == "GET" else buffer.getvalue()
+            buffer.close()
+            if len(body) > LARGE_BODY_BYTES:
+                await stack.enter_async_context(resources.large_requests.acquire(workspace_id))
+            await self._run_while_connected(scope, body, receive, send)
 
-    async def _read(self, length: str, receive: Receive, limit_bytes: int) -> bytes | None:
-        """Return the body, or None if the client disconnected."""
-        too_large = TooLarge(f"The request body exceeds {limit_bytes} bytes. Send a smaller request.")
-        if length.isascii() and length.isdigit() and int(length[:20]) > limit_bytes:
-            raise too_large
-        parts: list[bytes] = []
-        size = 0
-        while True:
-            message = await receive()
-            if message["type"] != "http.request":
-                return None
-            parts.append(message.get("body", b""))
-            size += len(parts[-1])
-            if size > limit_bytes:
-                raise too_large
-            if not message.get("more_body"):
-                return b"".join(parts)
+    async def _run_while_connected(self, scope: Scope, body: bytes, receive: Receive, send: Send) -> None:
+        watcher: asyncio.TimerHandle | asyncio.Task[None]
+
+        async def cancel_on_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+            deadline.reschedule(0)
+
+        def start_watching() -> None:
+            nonlocal watcher
+            watcher = asyncio.create_task(cancel_on_disconnect())
+
+        async def send_unwatched(message: Message) -> None:
+            watcher.cancel()  # A stream watches its own client, and background tasks outlive the response.
+            await send(message)
+
+        watcher = asyncio.get_running_loop().call_later(ABANDON_AFTER_S, start_watching)
+        try:
+            async with asyncio.timeout(None) as deadline:
+                await self._app(scope, _replay(body, receive), send_unwatched)
+        except TimeoutError:
+            if not deadline.expired():
+                raise
+            log.info("request_abandoned", path=scope["path"][:200])
+        finally:
+            watcher.cancel()
+
+
+def _check_size(size_bytes: int, limit_bytes: int) -> None:
+    if size_bytes > limit_bytes:
+        raise TooLarge(f"The request body exceeds {limit_bytes} bytes. Send a smaller request.")
+
+
+async def _read_body(receive: Receive, sink: IO[bytes], limit_bytes: int) -> bool:
+    """Write the body to `sink`. Return False if the client disconnected."""
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while (message := await receive())["type"] == "http.request":
+                sink.write(message.get("body", b""))
+                _check_size(sink.tell(), limit_bytes)
+                if not message.get("more_body"):
+                    sink.flush()
+                    return True
+    except TimeoutError:
+        detail = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s. Send a smaller request."
+        raise Refused(detail, code="body.timeout") from None
+    return False
 
 
 def _replay(body: bytes, receive: Receive) -> Callable[[], Awaitable[Message]]:

@@ -12,24 +12,27 @@ from itertools import islice
 from typing import Any, Final, TypeAlias
 
 import structlog
+from asyncpg import LockNotAvailableError
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, Response
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 
-from api.middleware import get_request_id
+from api.middleware import API_HEADERS, get_request_id
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1
 MAX_FIELDS: Final = 50
 """The maximum number of validation errors in one response."""
 
+_MAX_DETAIL_CHARS: Final = 4000
+_MAX_FIELD_CHARS: Final = 1000
 _HTTP_CODES: Final = {400: "request.malformed", 404: "not_found", 405: "method_not_allowed"}
 _HTTP_DETAILS: Final = {400: "The request body is not valid JSON.", 404: "Nothing exists at this URL."}
 _RPC_INVALID_REQUEST: Final = -32600
@@ -57,14 +60,17 @@ class Problem:
             "type": "about:blank",
             "title": HTTPStatus(self.status).phrase,
             "status": self.status,
-            "detail": scrub_text(self.detail),
+            "detail": scrub_excerpt(self.detail, _MAX_DETAIL_CHARS),
             "code": self.code,
             "request_id": request_id,
         }
         if self.fields:
             # Scrub as text: scrubbing the mapping would drop the errors of fields with credential-like names.
             listed = islice(self.fields.items(), MAX_FIELDS)
-            body["fields"] = {scrub_text(path): scrub_text(message) for path, message in listed}
+            body["fields"] = {
+                scrub_excerpt(path, _MAX_FIELD_CHARS): scrub_excerpt(message, _MAX_FIELD_CHARS)
+                for path, message in listed
+            }
         return body
 
 
@@ -92,6 +98,10 @@ def to_problem(error: Exception, path: str) -> Problem:
 
     An unexpected exception is logged, and the client gets no details of it.
     """
+    if isinstance(error, LockNotAvailableError):
+        # The transaction was rolled back, and 429 is the status after which clients repeat even a write.
+        busy = "Another operation holds a lock that this request needs. Try again shortly."
+        error = RateLimited(busy, RETRY_AFTER_S, code="lock_timeout")
     match error:
         case Refused() | RateLimited() | Unavailable():
             return _from_runlane_error(error)
@@ -121,7 +131,7 @@ def to_problem(error: Exception, path: str) -> Problem:
 async def _on_error(request: Request, error: Exception) -> Response:
     problem = to_problem(error, request.url.path)
     request_id = get_request_id(request.scope)
-    headers = {names.REQUEST_ID_HEADER: request_id, **problem.headers}
+    headers = {names.REQUEST_ID_HEADER: request_id, **API_HEADERS, **problem.headers}
     body = problem.as_json(request_id)
     if request.url.path == names.MCP_PATH:
         return JSONResponse(_as_rpc(body), problem.status, headers)

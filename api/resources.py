@@ -5,17 +5,26 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
+from uuid import UUID
 
 from temporalio.client import Client
 
 from api.migration_check import MigrationCheck
 from api.rate_limits import RateLimits
 from api.runs.starter import RunStarter
+from api.shares import SharedCapacity
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
 from api.worker.control import ControlHub
 from runlane.core.crypto import Keyring
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import (
+    ACQUIRE_TIMEOUT_S,
+    LOCK_TIMEOUT,
+    Connection,
+    Pool,
+    open_pool,
+    workspace_transaction,
+)
 from runlane.integrations.model import IntegrationKind
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
@@ -31,6 +40,8 @@ LISTENER_POOL_SIZE: Final = 2
 """One connection for worker control messages and one for live tails."""
 MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
+MAX_CONCURRENT_UPLOADS: Final = 3
+MAX_CONCURRENT_LARGE_REQUESTS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +73,30 @@ class Resources:
     downloads: asyncio.Semaphore
     """Held while a result is read for a download."""
     rate_limits: RateLimits
+    api_connections: SharedCapacity
+    system_connections: SharedCapacity
+    uploads: SharedCapacity
+    """Held while a file is received, parsed and stored. This also limits the number of child processes."""
+    large_requests: SharedCapacity
+    """Held while a large body is processed, because parsing JSON multiplies its size by up to 30."""
+
+    @asynccontextmanager
+    async def transaction(self, workspace_id: UUID) -> AsyncIterator[Connection]:
+        """Open a `workspace_transaction` within the workspace's share of `api_pool`."""
+        async with (
+            self.api_connections.acquire(workspace_id),
+            workspace_transaction(self.api_pool, workspace_id) as conn,
+        ):
+            yield conn
+
+    @asynccontextmanager
+    async def system_connection(self, workspace_id: UUID | None) -> AsyncIterator[Connection]:
+        """Borrow a connection that sees all workspaces, within one workspace's share of `system_pool`."""
+        async with (
+            self.system_connections.acquire(workspace_id),
+            self.system_pool.acquire(timeout=ACQUIRE_TIMEOUT_S) as conn,
+        ):
+            yield conn
 
 
 @asynccontextmanager
@@ -79,7 +114,13 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         size = settings.database_api_pool_size
         api_pool = await open_pool(settings.database_api_url, size=size, name="runlane-api", min_size=0)
         stack.push_async_callback(api_pool.close)
-        pool = await open_pool(settings.database_system_url, size=size, name="runlane-api-system", min_size=0)
+        pool = await open_pool(
+            settings.database_system_url,
+            size=size,
+            name="runlane-api-system",
+            min_size=0,
+            lock_timeout=LOCK_TIMEOUT,
+        )
         stack.push_async_callback(pool.close)
         listeners = await open_pool(
             settings.session_database_url, size=LISTENER_POOL_SIZE, name="runlane-api-listener", min_size=0
@@ -123,6 +164,11 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             ),
             asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS),
             RateLimits(settings),
+            # One connection of each pool is left for authentication and health checks.
+            api_connections=SharedCapacity("database connections", size - 1),
+            system_connections=SharedCapacity("database connections", size - 1),
+            uploads=SharedCapacity("upload slots", MAX_CONCURRENT_UPLOADS, max_per_workspace=1),
+            large_requests=SharedCapacity("slots for large requests", MAX_CONCURRENT_LARGE_REQUESTS),
         )
 
 

@@ -1,6 +1,7 @@
 """The uvicorn server for the API."""
 
 import socket
+import sys
 from typing import Final
 
 import uvicorn
@@ -20,6 +21,8 @@ def serve(settings: Settings) -> None:
     Raises:
         SystemExit: The address is in use or a setting is invalid. The cause is logged.
     """
+    # After each system call, the event loop waits this long for a busy thread to yield. The default is 5 ms.
+    sys.setswitchinterval(0.001)
     app = create_app(settings)
     config = uvicorn.Config(
         app,

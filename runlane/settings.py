@@ -185,6 +185,11 @@ class Settings(BaseSettings):
         description="Staged results smaller than this are stored in PostgreSQL. 0 stores all of them in S3.",
     )
     body_limit_bytes: int = Field(1_048_576, ge=1024, description="Maximum size of a request body, in bytes.")
+    max_workers_per_workspace: int = Field(
+        50,
+        ge=1,
+        description="Scan workers that a workspace may enroll, not counting those offline for an hour.",
+    )
     max_tails_per_workspace: int = Field(
         25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
     )

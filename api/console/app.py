@@ -21,13 +21,12 @@ from api.console.rendering import get_path, read_values, redirect, render, serve
 from api.console.routing import ROUTES, ConsoleRoute, Context, find_parent
 from api.console.sign_in import ask_to_sign_in, finish_oidc, sign_in, start_oidc
 from api.dependencies import Access, get_resources
-from api.middleware import get_request_id
+from api.middleware import SecurityHeadersMiddleware, get_request_id
 from api.notifications.routes import count_unread_notifications
 from api.problems import to_problem
 from api.schemas import RequestModel
 from runlane.bus.audit import AuditAction
 from runlane.core.errors import Forbidden, Invalid, Refused
-from runlane.db.connection import workspace_transaction
 from runlane.events import scrub_text
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
@@ -49,7 +48,7 @@ def create_console() -> ASGIApp:
         for route in load_routes()
     ]
     handlers = dict.fromkeys((HTTPException, Exception), _show_error)
-    return security.SecurityHeadersMiddleware(ExceptionMiddleware(Router(routes), handlers))
+    return SecurityHeadersMiddleware(ExceptionMiddleware(Router(routes), handlers), security.HEADERS)
 
 
 async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
@@ -64,7 +63,7 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
         member_id=str(session.member_id), workspace_id=str(session.workspace_id)
     )
     values = await read_values(request)
-    async with workspace_transaction(resources.api_pool, session.workspace_id) as conn:
+    async with resources.transaction(session.workspace_id) as conn:
         context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
         result = await _handle(route, context)
     response = await result() if callable(result) and not isinstance(result, Response) else result

@@ -5,12 +5,11 @@ from ipaddress import ip_address
 from typing import Final
 
 from fastapi import Request, Response
-from starlette.datastructures import MutableHeaders
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.console.routing import find_route
 from api.cookies import SESSION_COOKIE, get_cookie, is_https
 from api.dependencies import get_resources
+from api.middleware import API_HEADERS
 from runlane.core.errors import Forbidden
 from runlane.workspaces.api_keys import hash_secret
 
@@ -18,37 +17,19 @@ MAX_RETURN_PATH_LENGTH: Final = 3_500
 """Keeps a redirect within the 4 KiB that proxies commonly allow for response headers."""
 
 HEADERS: Final = {
+    **API_HEADERS,
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; "
         "trusted-types 'none'"
     ),
-    "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
     "Referrer-Policy": "same-origin",  # With no-referrer, browsers would post `Origin: null`.
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Permissions-Policy": "camera=(), microphone=(), geolocation=()",
     "X-Robots-Tag": "noindex",
-    "Cache-Control": "no-store",
 }
-
-
-class SecurityHeadersMiddleware:
-    """Middleware that adds the security headers in `HEADERS` to each response, unless already set."""
-
-    def __init__(self, app: ASGIApp) -> None:
-        self._app = app
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_with_headers(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
-                    headers.setdefault(name, value)
-            await send(message)
-
-        await self._app(scope, receive, send_with_headers)
 
 
 def require_secure_transport(request: Request) -> None:

@@ -1,6 +1,5 @@
 """Routes for importing scanner output files."""
 
-from asyncio import to_thread
 from typing import Annotated, Final
 from uuid import UUID
 
@@ -13,7 +12,7 @@ from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
-from runlane.tools.scan_files import read_scan_file
+from runlane.tools.scan_index import open_scan_index
 from runlane.workspaces.api_keys import Principal, Scope
 from workflows.starters import RunToStart
 
@@ -45,9 +44,11 @@ async def start_import(
     workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
     if query.create_targets:
         principal.require(Scope.TARGETS_WRITE)
-    # Parsing takes seconds for a large file, so it holds neither the event loop nor a connection.
-    file = await to_thread(read_scan_file, await request.body(), query.format)
-    async with open_access(request, principal, Scope.INVENTORY_WRITE) as access:
+    # Parsing takes seconds for a large file, so it precedes the transaction.
+    async with (
+        open_scan_index(request.state.body_path, query.format) as file,
+        open_access(request, principal, Scope.INVENTORY_WRITE) as access,
+    ):
         options = query.model_dump(exclude={"format"})
         scan = imports.ScanImport(
             workspace_id, file, created_by=principal.name, actor=access.actor, **options

@@ -243,5 +243,4 @@ def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integratio
 
 
 def _with_signing_key(response: Response, row: service.IntegrationRow, key: str | None) -> IntegrationWithKey:
-    response.headers["Cache-Control"] = "no-store"
     return with_etag(response, IntegrationWithKey(**asdict(row), signing_key=key))

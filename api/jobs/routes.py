@@ -1,6 +1,5 @@
 """Routes for jobs, their results, the reasons why they are waiting, and bulk operations."""
 
-import asyncio
 from typing import Annotated, Final
 from uuid import UUID
 
@@ -42,6 +41,7 @@ from api.runs.routes import RunId
 from api.runs.schemas import NewPriority, PriorityChanged, Rerun
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
+from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.registry.lifecycle.states import JobStatus
@@ -207,7 +207,6 @@ async def download_job_result(
     headers = {
         "Content-Disposition": f'attachment; filename="{name}"',
         # The body contains untrusted data from targets, so browsers must not render it.
-        "X-Content-Type-Options": "nosniff",
         "Content-Security-Policy": "sandbox",
     }
     return Response(body, media_type="application/x-ndjson", headers=headers)
@@ -219,7 +218,9 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
         if result.object_key is not None:
             storage = reader.resources.storage
             body = await storage.load(result.object_key, size_bytes=result.size_bytes, sha256=result.sha256)
-        return await asyncio.to_thread(filter_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
+        return await run_in_thread(
+            "downloads", lambda: filter_lines(body, result.line_prefix, MAX_DOWNLOAD_BYTES)
+        )
     except (CorruptObject, TooManyBytes) as error:
         raise Conflict(
             "The job's stored result is corrupt or too large to download. Rerun the job.",
@@ -230,7 +231,7 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
 @router.get("/jobs/{job_id}/pending-reasons", responses=problems(NotFound))
 async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job_id: JobId) -> JobDiagnosis:
     """Explain why a job has not started. Lists each condition for starting, and whether it is met."""
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(access.workspace_id) as conn:
         found = await explain_job(conn, access.workspace_id, job_id)
     return JobDiagnosis.model_validate(found)
 
@@ -247,7 +248,7 @@ async def get_run_pending_reasons(
     access: ReadRuns, resources: AppResources, run_id: RunId, query: Annotated[StepQuery, Query()]
 ) -> RunDiagnosis:
     """Explain why a run's jobs are pending, grouped by step and reason."""
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(access.workspace_id) as conn:
         found = await explain_run(conn, access.workspace_id, run_id, query.step)
     return RunDiagnosis.model_validate(found)
 

@@ -3,9 +3,18 @@
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import Path, Query, Request
+from fastapi import Depends, Path, Query, Request
 
-from api.dependencies import Access, AppResources, ReadInventory, ReadKnowledge, WriteKnowledge
+from api.dependencies import (
+    Access,
+    AppResources,
+    ReadInventory,
+    ReadKnowledge,
+    WriteKnowledge,
+    caller_with,
+    open_access,
+    require_workspace,
+)
 from api.knowledge.schemas import (
     ClaimQuery,
     Exposure,
@@ -26,7 +35,7 @@ from api.schemas import Name, PageOf, ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.knowledge import exposures, patches, queries, service
-from runlane.knowledge.pack import default_pack_text
+from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.queries import (
     ArticleRow,
     ClaimRow,
@@ -37,6 +46,7 @@ from runlane.knowledge.queries import (
 )
 from runlane.knowledge.service import KnowledgeStatus, NewSource
 from runlane.knowledge.session import Session, read_session, write_session
+from runlane.workspaces.api_keys import Principal, Scope
 
 router = create_router("knowledge")
 
@@ -48,6 +58,11 @@ _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "str
 
 async def _lock(access: Access) -> Session:
     return await write_session(access.conn, access.workspace_id)
+
+
+async def _require_writer(principal: Annotated[Principal, caller_with(Scope.KNOWLEDGE_WRITE)]) -> Principal:
+    require_workspace(principal, Scope.KNOWLEDGE_WRITE)
+    return principal
 
 
 async def _add(access: Access, new: NewSource) -> SourceRow:
@@ -70,15 +85,22 @@ async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -
 
 @router.post("/knowledge/settings")
 async def change_knowledge_settings(
-    access: WriteKnowledge, body: KnowledgeSettingsRequest, resources: AppResources
+    principal: Annotated[Principal, Depends(_require_writer)],
+    body: KnowledgeSettingsRequest,
+    request: Request,
+    resources: AppResources,
 ) -> KnowledgeStatus:
     """Change the knowledge base's settings.
 
     Setting new extraction rules (`pack`) reprocesses all documents in the background.
     """
     changes = body.model_dump(exclude_unset=True, exclude={"reason"})
-    await service.configure(await _lock(access), changes, access.audit_context(body.reason))
-    return await get_knowledge_status(access, resources)
+    if body.pack is not None:  # This can take seconds, so it precedes the transaction.
+        async with resources.uploads.acquire(principal.workspace_id):
+            await check_pack(body.pack)
+    async with open_access(request, principal, Scope.KNOWLEDGE_WRITE) as access:
+        await service.configure(await _lock(access), changes, access.audit_context(body.reason))
+        return await get_knowledge_status(access, resources)
 
 
 @router.get("/knowledge/pack")

@@ -1,6 +1,5 @@
 """Routes for reports and run comparisons."""
 
-import asyncio
 from typing import Annotated
 from uuid import UUID
 
@@ -15,6 +14,7 @@ from api.runs.routes import RunId
 from runlane.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import NotFound
+from runlane.core.offload import run_in_thread
 from runlane.registry.inventory import history
 from runlane.reports.formats import MEDIA_TYPES, render
 from runlane.reports.model import build_report
@@ -38,9 +38,8 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
     headers = {
         "Content-Disposition": f'attachment; filename="runlane-report.{query.format}"',
         "Content-Security-Policy": "sandbox",
-        "X-Content-Type-Options": "nosniff",
     }
-    body = await asyncio.to_thread(render, report, query.format)
+    body = await run_in_thread(access.workspace_id, lambda: render(report, query.format))
     subject = (
         names.target_subject(query.target) if query.target else names.workspace_subject(access.workspace_id)
     )

@@ -213,7 +213,7 @@ async def get_run_progress(access: ReadRuns, resources: AppResources, run_id: Ru
 async def _plan_run(access: Access, resources: Resources, request: RunRequest) -> RunPlan:
     draft = await draft_run(access.conn, request)
     # Shared workers belong to no workspace, so only the system role can count them.
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(access.workspace_id) as conn:
         routes = [
             await load_routes(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
             for toolset in draft.toolsets

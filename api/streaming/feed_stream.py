@@ -15,7 +15,6 @@ from fastapi.sse import format_sse_event
 from api.resources import Resources
 from api.streaming.feed_hub import CHUNK_SIZE, CloseReason, FeedHub, FeedSubscriber
 from runlane.core.errors import Unavailable
-from runlane.db.connection import workspace_transaction
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.notifications.feeds import FeedFilter, FeedItem
 from runlane.workspaces import api_keys
@@ -85,7 +84,7 @@ class FeedStream:
     async def _replay(self, resume: int, until: int) -> AsyncIterator[bytes]:
         for first in range(resume + 1, until + 1, CHUNK_SIZE):
             last = min(until, first + CHUNK_SIZE - 1)
-            async with workspace_transaction(self.resources.api_pool, self.feed_filter.workspace_id) as conn:
+            async with self.resources.transaction(self.feed_filter.workspace_id) as conn:
                 items = await self.hub.feed.read(conn, first, last, self.feed_filter)
             if events := [self._encode(item) for item in items if self.feed_filter.matches(item)]:
                 yield b"".join(events)

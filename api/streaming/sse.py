@@ -13,9 +13,7 @@ log = structlog.get_logger(__name__)
 SEND_TIMEOUT_S: Final = 30.0
 
 _HEADERS: Final = {
-    "Cache-Control": "no-store",
     "X-Accel-Buffering": "no",
-    "X-Content-Type-Options": "nosniff",
 }
 
 

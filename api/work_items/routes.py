@@ -5,7 +5,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Annotated
 
-from fastapi import Path, Query
+from fastapi import Path, Query, Request
 
 from api.dependencies import (
     Access,
@@ -36,6 +36,7 @@ from api.work_items.schemas import (
     WorkQuery,
 )
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.work import admin, dead_letters, enqueue, queries
@@ -58,14 +59,18 @@ async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Que
 
 @router.post("/work-items", status_code=201, responses=problems(Conflict))
 async def enqueue_work_items(
-    access: WriteWorkItems, body: NewWorkItems, key: IdempotencyKey = None
+    access: WriteWorkItems, body: NewWorkItems, request: Request, key: IdempotencyKey = None
 ) -> EnqueuedItems:
     """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
     async def create() -> StoredResponse:
         kinds = await load_kinds(conn, {item.kind for item in body.items})
-        items = _validate_items(kinds, body.items, access)
+        items = await run_in_thread(
+            access.workspace_id,
+            lambda: _validate_items(kinds, body.items, access),
+            size_chars=len(await request.body()),
+        )
         results = await enqueue.enqueue_with_audit(
             conn, access.workspace_id, items, access.audit_context(body.reason)
         )

@@ -13,6 +13,7 @@ from uuid import UUID
 
 import orjson
 import structlog
+from asyncpg import LockNotAvailableError
 from fastapi import APIRouter, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import Response, StreamingResponse
@@ -35,7 +36,7 @@ from api.worker.schemas import (
     UploadBody,
 )
 from runlane.core import names
-from runlane.core.errors import Conflict, Forbidden, Invalid, RunlaneError, TooLarge, Unavailable
+from runlane.core.errors import Conflict, Forbidden, Invalid, RateLimited, RunlaneError, TooLarge, Unavailable
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.errors import is_unavailable
@@ -71,10 +72,13 @@ async def join(request: Request) -> Response:
         caller.require(Scope.WORKER_JOIN)
     await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
     body = await _read_body(request, JoinBody)
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(caller.workspace_id) as conn:
         if isinstance(caller, Worker):
             return _build_join_response(request, await _rejoin(request, conn, caller, body.process), None)
         async with conn.transaction():
+            if caller.workspace_id is not None:
+                maximum = resources.settings.max_workers_per_workspace
+                await fleet_service.reserve_enrollment(conn, caller.workspace_id, maximum)
             scope = fleet_service.WorkerScope(caller.workspace_id, caller.network_id)
             worker, token = await fleet_service.enroll(conn, scope, body.process, resources.pepper)
     return _build_join_response(request, worker, token)
@@ -88,7 +92,7 @@ async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble
     advice = "Upgrade the worker." if skew is ProtocolSkew.TOO_OLD else "Upgrade the API first."
     detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
     if isinstance(caller, Worker):
-        async with get_resources(request).system_pool.acquire() as conn:
+        async with get_resources(request).system_connection(caller.workspace_id) as conn:
             await _report_rejection(request, conn, caller, head.incarnation, detail)
     raise Conflict(detail, code="worker.protocol")
 
@@ -139,7 +143,7 @@ async def heartbeat(request: Request) -> Response:
     body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
     max_age_days = resources.settings.worker_credential_rotation_days
-    async with resources.system_pool.acquire() as conn, conn.transaction():
+    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         lost = await fleet_service.record_heartbeat(conn, worker, running, is_draining=body.draining)
         must_rotate = await credentials.is_rotation_due(conn, worker.worker_id, max_age_days)
     cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in lost]
@@ -151,7 +155,7 @@ async def credential(request: Request) -> Response:
     """Issue a new authentication token to a scan worker. The old one works until the new one is used."""
     worker, resources = _require_worker(request), get_resources(request)
     max_age_days = resources.settings.worker_credential_rotation_days
-    async with resources.system_pool.acquire() as conn, conn.transaction():
+    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         token = await credentials.issue_token(conn, worker, resources.pepper, max_age_days)
     return _json({"token": token})
 
@@ -198,7 +202,7 @@ async def bulk_claims(request: Request) -> Response:
     requests = [
         _to_claim_request(worker, body) for body in (await _read_body(request, BulkClaimsBody)).requests
     ]
-    results = await _unless_failed(_claim_together(get_resources(request), requests)) or [None] * len(
+    results = await _unless_failed(_claim_together(get_resources(request), worker, requests)) or [None] * len(
         requests
     )
     responses = [
@@ -209,9 +213,9 @@ async def bulk_claims(request: Request) -> Response:
 
 
 async def _claim_together(
-    resources: Resources, requests: Sequence[claims.ClaimRequest]
+    resources: Resources, worker: Worker, requests: Sequence[claims.ClaimRequest]
 ) -> list[claims.ClaimResult | None]:
-    async with resources.system_pool.acquire() as conn, conn.transaction():
+    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         return await claims.claim_unrestricted(conn, requests)
 
 
@@ -232,7 +236,7 @@ async def _claim(
     request: Request, worker: Worker, claim_request: claims.ClaimRequest
 ) -> Mapping[str, object]:
     resources = get_resources(request)
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(worker.workspace_id) as conn:
         try:
             async with conn.transaction():
                 result = await claims.claim_jobs(conn, claim_request)
@@ -259,11 +263,13 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
 async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
     """Await one part of a bulk request and return its result, or None if that part raises an error.
 
-    A database outage is the exception: that error propagates and fails the whole request.
+    A database outage or a lack of connections fails the whole request instead.
     """
     try:
         return await part
-    except RunlaneError:
+    except RateLimited:
+        raise
+    except (RunlaneError, LockNotAvailableError):
         return None
     except Exception as error:
         if is_unavailable(error):
@@ -280,7 +286,7 @@ async def upload(request: Request) -> Response:
     """
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, UploadBody)
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(worker.workspace_id) as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
     if dispatch is None:
         raise not_found("dispatch", body.dispatch_id)
@@ -289,7 +295,7 @@ async def upload(request: Request) -> Response:
         worker.worker_id, dispatch.workspace_id, dispatch.dispatch_id, body.size, bytes.fromhex(body.sha256)
     )
     new_key = object_key(dispatch.workspace_id, dispatch.dispatch_id)
-    async with resources.system_pool.acquire() as conn, conn.transaction():
+    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         key = await staging.reserve_upload(conn, upload_request, new_key, UPLOAD_EXPIRY)
     return _json({"url": await resources.storage.upload_url(key, body.size), "key": key})
 
@@ -327,28 +333,28 @@ async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Map
         category=body.category,
     )
     if body.object is not None:
-        staged = await _stage_upload(resources, submission, body.object)
+        staged = await _stage_upload(resources, worker, submission, body.object)
     else:
-        async with resources.system_pool.acquire() as conn:
+        async with resources.system_connection(worker.workspace_id) as conn:
             staged = await staging.stage_results(conn, submission)
     return {"accepted": staged.accepted, "stale": staged.stale}
 
 
 async def _stage_upload(
-    resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
+    resources: Resources, worker: Worker, submission: staging.ResultSubmission, uploaded: ObjectBody
 ) -> staging.StagingResult:
     """Store a scan worker's report of finished jobs whose scan records were uploaded as a separate file.
 
     The file must exist in object storage, and must have been uploaded by the same worker.
     """
-    async with resources.system_pool.acquire() as conn:
+    async with resources.system_connection(worker.workspace_id) as conn:
         dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)
         if dispatch is None:  # The run and its jobs were deleted.
             return staging.StagingResult([], [member.job_id for member in submission.members])
         ref = _object_ref(uploaded, dispatch)
         await staging.lock_upload(conn, submission.worker_id, ref)  # Check ownership first.
     await _require_object(resources, ref)
-    async with resources.system_pool.acquire() as conn, conn.transaction():
+    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         await staging.lock_upload(conn, submission.worker_id, ref)
         staged = await staging.stage_results(conn, replace(submission, object_ref=ref))
         if staged.accepted:
@@ -405,9 +411,9 @@ async def tail(request: Request) -> Response:
     """Forward a running job's output to the clients that are following it live, without storing it."""
     worker = _require_worker(request)
     body = await _read_body(request, TailBody)
-    async with get_resources(request).system_pool.acquire() as conn:
+    async with get_resources(request).system_connection(worker.workspace_id) as conn:
         source = logs.LogSource(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
-        await logs.publish_lines(conn, source, body.first, body.redacted_lines)
+        await logs.publish_lines(conn, source, body.first, body.lines)
     return _json({})
 
 
@@ -415,7 +421,7 @@ async def tail(request: Request) -> Response:
 async def leave(request: Request) -> Response:
     """Record that the calling scan worker is shutting down, and mark it as offline."""
     worker = _require_worker(request)
-    async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
+    async with get_resources(request).system_connection(worker.workspace_id) as conn, conn.transaction():
         await fleet_service.leave(conn, worker)
     return _json({})
 

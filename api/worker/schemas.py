@@ -10,7 +10,6 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, model_validator
 
 from runlane.core.json_values import clean_text, sanitize_json
-from runlane.events import scrub_text
 from runlane.protocol import MAX_BULK_REQUESTS
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
@@ -146,10 +145,6 @@ class TailBody(_Body):
     lines: list[Annotated[str, StringConstraints(max_length=MAX_TAIL_LINE)]] = Field(
         min_length=1, max_length=MAX_TAIL_LINES
     )
-
-    @property
-    def redacted_lines(self) -> list[str]:
-        return [scrub_text(clean_text(line)) for line in self.lines]
 
 
 class ResultsBody(_Body):

@@ -11,6 +11,7 @@ from uuid import UUID
 import orjson
 
 from runlane.core.errors import Defect
+from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection, encode_json
 from runlane.events import EVENT_POLICY, BusEvent, Severity, scrub_data
 from runlane.events.redaction.event_data import RedactionStage
@@ -107,6 +108,9 @@ async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
     """
     # Redaction is needed here because a program other than Runlane may have written to the Redis stream.
     envelopes = [event.envelope for event in events]
+    data = await run_in_thread(
+        "audit", lambda: [encode_json(scrub_data(e.data, RedactionStage.AUDIT)) for e in envelopes]
+    )
     await conn.execute(
         _APPEND,
         [e.workspace_id for e in envelopes],
@@ -118,7 +122,7 @@ async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
         [e.attributes.get("actortype") for e in envelopes],
         [e.attributes.get("outcome") for e in envelopes],
         [_severity(event).value for event in events],
-        [encode_json(scrub_data(e.data, RedactionStage.AUDIT)) for e in envelopes],
+        data,
         [event.time for event in events],
     )
 

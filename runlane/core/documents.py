@@ -2,9 +2,14 @@
 
 import re
 from collections.abc import Mapping
+from typing import Final
 
 import orjson
 import yaml
+
+MAX_YAML_NODES: Final = 10_000
+"""Keys, values and collections per document. Loading this many takes about 50 ms."""
+MAX_NUMBER_CHARS: Final = 100
 
 
 class DocumentError(ValueError):
@@ -27,6 +32,13 @@ def _construct_mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[ob
     return result
 
 
+def _construct_number(loader: _StrictLoader, node: yaml.ScalarNode) -> object:
+    if len(node.value) > MAX_NUMBER_CHARS:  # Base-60 numbers, such as 1:2:3, take quadratic time.
+        problem = f"a number has more than {MAX_NUMBER_CHARS} characters; quote it if it is text"
+        raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark)
+    return yaml.CSafeLoader.yaml_constructors[node.tag](loader, node)
+
+
 _DISABLED_TAGS = {"tag:yaml.org,2002:bool", "tag:yaml.org,2002:timestamp"}
 _StrictLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in rules if tag not in _DISABLED_TAGS]
@@ -34,6 +46,8 @@ _StrictLoader.yaml_implicit_resolvers = {
 }
 _StrictLoader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"(?:true|false)\Z"), list("tf"))
 _StrictLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_mapping)
+_StrictLoader.add_constructor("tag:yaml.org,2002:int", _construct_number)
+_StrictLoader.add_constructor("tag:yaml.org,2002:float", _construct_number)
 
 
 def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[str, object]:
@@ -57,7 +71,11 @@ def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[st
 
 
 def _load_yaml(text: str) -> object:
+    nodes = 0
     for event in yaml.parse(text, Loader=yaml.CSafeLoader):
+        nodes += isinstance(event, yaml.NodeEvent)
+        if nodes > MAX_YAML_NODES:
+            raise yaml.YAMLError(f"it has more than {MAX_YAML_NODES} keys and values; remove some")
         if isinstance(event, yaml.AliasEvent):  # Nested aliases can expand a few lines to gigabytes.
             raise yaml.YAMLError("YAML aliases are not allowed; write the value out in full")
     document = yaml.load(text, Loader=_StrictLoader)  # noqa: S506  # a CSafeLoader

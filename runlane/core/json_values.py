@@ -15,6 +15,7 @@ JsonValue: TypeAlias = "bool | int | float | str | list[JsonValue] | dict[str, J
 
 MAX_STRING_BYTES: Final = 64 * 1024
 MAX_KEY_BYTES: Final = 1024
+_MAX_PATH_KEY_CHARS: Final = 200
 _MAX_INT_BITS: Final = 4096  # str() takes quadratic time and raises above 4,300 digits.
 
 MAX_ITEMS: Final = 10_000
@@ -60,7 +61,8 @@ def find_unstorable(value: object, depth: int = MAX_DEPTH, path: str = "") -> It
                 if isinstance(key, str) and is_unstorable(key):
                     yield path, "Keys must not contain NUL or a lone surrogate."
                 else:
-                    yield from find_unstorable(element, depth - 1, f"{path}.{key}" if path else str(key))
+                    name = str(key)[:_MAX_PATH_KEY_CHARS]  # The path is copied for every value below it.
+                    yield from find_unstorable(element, depth - 1, f"{path}.{name}" if path else name)
         case list() | tuple():
             for index, element in enumerate(value):
                 yield from find_unstorable(element, depth - 1, f"{path}.{index}" if path else str(index))

@@ -6,6 +6,7 @@ Killing a process group misses the descendants that have left the group. On Linu
 
 import ctypes
 import os
+import resource
 import signal
 import sys
 from collections.abc import Iterator
@@ -27,6 +28,16 @@ def python_argv(
     working directory off `sys.path`. Otherwise a user's `api/` or `json.py` could shadow an installed module.
     """
     return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
+
+
+def lower_limit(kind: int, value: int | None) -> None:
+    """Lower one of this process's `RLIMIT_*` limits irreversibly. None leaves it unchanged."""
+    if value is None:
+        return
+    _, hard = resource.getrlimit(kind)
+    if hard != resource.RLIM_INFINITY:
+        value = min(value, hard)
+    resource.setrlimit(kind, (value, value))
 
 
 def kill_process(pid: int, signum: signal.Signals = signal.SIGKILL) -> None:

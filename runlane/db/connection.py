@@ -33,6 +33,9 @@ CONNECT_TIMEOUT_S: Final = 10.0
 ACQUIRE_TIMEOUT_S: Final = 10.0
 """How long an API request waits for a connection before it fails with 503."""
 
+LOCK_TIMEOUT: Final = "5s"
+"""How long a statement of an API request waits for a lock."""
+
 IDLE_IN_TRANSACTION_S: Final = 120
 """The server ends transactions that idle this long, because they block vacuum.
 
@@ -75,6 +78,9 @@ _ARRAY_DESCRIPTIONS: Final = [
     for name, (oid, array_oid) in ARRAY_TYPES.items()
 ]
 
+_BEGIN_REQUEST: Final = (
+    "SELECT set_config('runlane.workspace', $1, true), set_config('lock_timeout', $2, true)"
+)
 _SET_CONFIG: Final = "SELECT set_config(key, value, false) FROM unnest($1::text[], $2::text[]) s(key, value)"
 
 
@@ -138,12 +144,18 @@ async def register_codecs(connection: "Connection") -> None:
 
 
 async def open_pool(
-    url: str, *, size: int, name: str = "runlane", min_size: int = 2, planner: Mapping[str, str] | None = None
+    url: str,
+    *,
+    size: int,
+    name: str = "runlane",
+    min_size: int = 2,
+    planner: Mapping[str, str] | None = None,
+    lock_timeout: str | None = None,
 ) -> "Pool":
     """Open a pool of up to `size` connections.
 
     `planner` holds query planner settings to apply to each connection. Broken connections are replaced
-    automatically; see `runlane.db.watchdog`.
+    automatically; see `runlane.db.watchdog`. `lock_timeout`, such as `5s`, has no effect behind a pooler.
 
     The pool works behind PgBouncer in transaction mode, as long as `planner` is not set and no connection
     runs LISTEN.
@@ -157,6 +169,8 @@ async def open_pool(
         **connect_options(url, name),
     }
     settings = {**SESSION_SETTINGS, **(planner or {})}
+    if lock_timeout:
+        settings["lock_timeout"] = lock_timeout
 
     async def init(conn: "asyncpg.Connection[Record]") -> None:
         watched = cast("WatchedConnection", conn)
@@ -188,12 +202,13 @@ async def workspace_transaction(pool: "Pool", workspace_id: UUID) -> AsyncIterat
 
     Raises:
         Unavailable: The database is down or overloaded, or no connection became free in time.
+        asyncpg.LockNotAvailableError: A statement waited `LOCK_TIMEOUT` for a lock.
     """
     try:
         async with pool.acquire(timeout=ACQUIRE_TIMEOUT_S) as conn, conn.transaction():
-            await conn.execute("SELECT set_config('runlane.workspace', $1, true)", str(workspace_id))
+            await conn.execute(_BEGIN_REQUEST, str(workspace_id), LOCK_TIMEOUT)
             yield conn
     except DRIVER_ERRORS as error:
-        if is_unavailable(error):
+        if is_unavailable(error) and not isinstance(error, asyncpg.LockNotAvailableError):
             raise Unavailable("The database is unavailable. Try again shortly.") from error
         raise

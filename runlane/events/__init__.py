@@ -10,7 +10,7 @@ from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
 from runlane.events.redaction.argv import scrub_argv, scrub_argvs
 from runlane.events.redaction.event_data import scrub_data
-from runlane.events.redaction.scrub import Redaction, scrub, scrub_text, use_redaction
+from runlane.events.redaction.scrub import Redaction, scrub, scrub_excerpt, scrub_text, use_redaction
 from runlane.events.wire import BusEvent
 
 __all__ = [
@@ -38,6 +38,7 @@ __all__ = [
     "scrub_argv",
     "scrub_argvs",
     "scrub_data",
+    "scrub_excerpt",
     "scrub_text",
     "use_redaction",
 ]

@@ -11,7 +11,7 @@ import orjson
 from temporalio.api.common.v1 import Payload, Payloads
 from temporalio.api.failure.v1 import Failure
 
-from runlane.events import scrub, scrub_text
+from runlane.events import scrub, scrub_excerpt
 
 MAX_PAYLOAD_BYTES: Final = 16 * 1024
 """The maximum size of a payload from a worker. A legitimate batch result is a few hundred bytes."""
@@ -73,4 +73,4 @@ def _redact_payload(encoding: bytes, data: bytes) -> bytes:
 
 
 def _sanitize_text(reported: str) -> str:
-    return scrub_text(reported)[:MAX_TEXT_CHARS]
+    return scrub_excerpt(reported, MAX_TEXT_CHARS)

@@ -3,8 +3,8 @@
 This module also stores alternative names (aliases) of vulnerabilities and products.
 """
 
-import asyncio
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from pathlib import PurePosixPath
 from typing import Final, Literal
 from urllib.parse import urlsplit
@@ -14,6 +14,7 @@ from sqlalchemy import select
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_docs as docs
@@ -200,7 +201,7 @@ async def _write_claims(
     if not node_ids:
         return []
     found = [candidate for bundle in bundles.values() for candidate in bundle.candidates]
-    found = await asyncio.to_thread(merge_ranges, found, session.pack)
+    found = await run_in_thread(session.workspace_id, partial(merge_ranges, found, session.pack))
     subjects = await resolve_names(session, "subject", (each.subject for each in found))
     products = await resolve_names(session, "product", (each.product for each in found))
     keys = [(subjects[each.subject], each.predicate, products[each.product]) for each in found]

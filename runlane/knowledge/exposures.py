@@ -5,7 +5,6 @@ separately from the vulnerabilities that scanners confirm (findings), because a 
 evidence. For example, the service may have a backported fix.
 """
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields
@@ -17,6 +16,7 @@ from sqlalchemy import case, select
 from typing_extensions import TypedDict
 
 from runlane.bus import outbox
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -311,7 +311,7 @@ async def _find_exposed(
             for service_id in service_ids
         }
 
-    return await asyncio.to_thread(compare)
+    return await run_in_thread(session.workspace_id, compare)
 
 
 async def match(

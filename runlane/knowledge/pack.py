@@ -1,12 +1,12 @@
 """Extraction rules ("packs"): YAML that lists the advisory IDs, products and facts to find in documents.
 
-A workspace can supply its own pack, so a pack's regular expressions are untrusted. They run only in the work
-queue's handler processes, which have no credentials.
+A workspace can supply its own pack, so a pack's regular expressions are untrusted. They are compiled and run
+only in child processes with limited CPU time and no credentials.
 """
 
 import re
 from datetime import date
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from importlib.resources import files
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -16,6 +16,7 @@ from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, mod
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
+from runlane.core.offload import LimitExceeded, run_in_child
 from runlane.core.validation import StrictModel, raise_nested, to_invalid
 from runlane.knowledge.model import MAX_NAME_LENGTH, DocumentFormat, IngestMode, digest, one_line
 from runlane.knowledge.versions import (
@@ -33,8 +34,9 @@ from runlane.knowledge.versions import (
 
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500
-_BUILT_IN: Final = "built-in"
-"""The validation context of the built-in pack. Its patterns compile slowly, and only prose needs them."""
+COMPILE_CPU_LIMIT_S: Final = 2.0
+_COMPILE: Final = "compile"
+"""The validation context in which patterns are compiled. One short pattern can take seconds."""
 
 VERSION_PATTERN: Final = (
     r"v?\d+(?:\.\d+)+"
@@ -83,13 +85,13 @@ def _check_pattern(pattern: str, info: ValidationInfo) -> str:
             "A regular expression may have at most 500 characters, and at most 3 placeholders such as "
             "{version}."
         )
-    if info.context != _BUILT_IN:
+    if info.context == _COMPILE:
         compile_pattern(pattern)
     return pattern
 
 
 def _check_value_group(pattern: str, info: ValidationInfo) -> str:
-    if info.context != _BUILT_IN and "value" not in compile_pattern(pattern).groupindex:
+    if info.context == _COMPILE and "value" not in compile_pattern(pattern).groupindex:
         raise ValueError(
             "The regular expression must capture the text to extract in a group named 'value'. Add "
             "(?P<value>…) around that part of the expression."
@@ -260,11 +262,30 @@ def default_pack_text() -> str:
 def load_pack(text: str | None = None) -> Pack:
     """Parse a pack (YAML extraction rules), or return the built-in one if the text is None.
 
-    A pack with `extends: security` adds to the built-in one.
+    A pack with `extends: security` adds to the built-in one. Patterns are not compiled; see `check_pack`.
 
     Raises:
         Invalid: The pack is not valid (`knowledge.pack`).
     """
+    return _parse_pack(text)
+
+
+async def check_pack(text: str) -> None:
+    """Validate a new pack and compile its patterns, in a child process.
+
+    Raises:
+        Invalid: The pack is not valid, or is too costly to compile (`knowledge.pack`).
+    """
+    try:
+        await run_in_child(partial(_parse_pack, text, _COMPILE), cpu_limit_s=COMPILE_CPU_LIMIT_S)
+    except LimitExceeded as error:
+        detail = (
+            f"Compiling the pack's patterns needs {error}. Use fewer patterns or narrower character ranges."
+        )
+        raise Invalid(detail, code="knowledge.pack") from error
+
+
+def _parse_pack(text: str | None, context: str | None = None) -> Pack:
     try:
         source = default_pack_text() if text is None else text
         document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
@@ -288,7 +309,7 @@ def load_pack(text: str | None = None) -> Pack:
                 document[key] = inherited | document[key]
             elif isinstance(inherited, list) and isinstance(document[key], list):
                 document[key] = inherited + document[key]
-        return Pack.model_validate_json(orjson.dumps(document), context=_BUILT_IN if text is None else None)
+        return Pack.model_validate_json(orjson.dumps(document), context=context)
     except DocumentError as error:
         raise Invalid(str(error), code="knowledge.pack") from error
     except ValidationError as error:

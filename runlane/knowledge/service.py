@@ -158,6 +158,7 @@ async def configure(session: Session, changes: Mapping[str, Any], audit: AuditCo
 
     The keys of `changes` are `pack` (the extraction rules), `trust_model` (whether to use the language
     model's answers without review), `daily_tokens` (its budget) and `wiki` (whether to generate articles).
+    A new pack must have passed `check_pack`.
 
     Raises:
         Invalid: The extraction rules in `pack` are not valid (`knowledge.pack`).

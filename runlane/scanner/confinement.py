@@ -77,10 +77,10 @@ def redirect_stdio(stdin: int, stdout: int, stderr: int) -> None:
 
 def apply_limits(limits: ResourceLimits) -> None:
     """Lower this process's resource limits irreversibly."""
-    _set_limit(resource.RLIMIT_CORE, 0)
-    _set_limit(resource.RLIMIT_AS, limits.address_space_bytes)
-    _set_limit(resource.RLIMIT_FSIZE, limits.file_size_bytes)
-    _set_limit(resource.RLIMIT_NOFILE, limits.open_files)
+    processes.lower_limit(resource.RLIMIT_CORE, 0)
+    processes.lower_limit(resource.RLIMIT_AS, limits.address_space_bytes)
+    processes.lower_limit(resource.RLIMIT_FSIZE, limits.file_size_bytes)
+    processes.lower_limit(resource.RLIMIT_NOFILE, limits.open_files)
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
@@ -114,12 +114,3 @@ def marked_processes() -> Iterator[tuple[int, str]]:
 
 def read_mark(pid: int) -> str | None:
     return processes.read_mark(pid, MARK)
-
-
-def _set_limit(kind: int, value: int | None) -> None:
-    if value is None:
-        return
-    _, hard = resource.getrlimit(kind)
-    if hard != resource.RLIM_INFINITY:
-        value = min(value, hard)
-    resource.setrlimit(kind, (value, value))

@@ -10,7 +10,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
@@ -243,7 +243,7 @@ def encode_progress(value: Mapping[str, object] | None) -> str | None:
 
 def clean_error(error: str) -> str:
     """Mask credentials in an error message, then truncate and sanitize it. The result is never empty."""
-    return str(sanitize_json(scrub_text(error)[:MAX_ERROR_CHARS])) or "The error has no message."
+    return str(sanitize_json(scrub_excerpt(error, MAX_ERROR_CHARS))) or "The error has no message."
 
 
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:

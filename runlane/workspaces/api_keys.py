@@ -267,7 +267,13 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     if not hmac.compare_digest(hash_secret(presented, pepper), stored) or not row:
         raise Unauthenticated("The API key is invalid, expired or revoked.", code="key.invalid")
     if row["is_stale"]:
-        record_use = update(api_keys).filter_by(id=row["id"]).values(last_used_at=query.clock_timestamp())
+        # Authentication has no share of the connection pool yet, so it must never wait for a lock.
+        unlocked = (
+            select(api_keys.c.id).filter_by(id=row["id"]).with_for_update(key_share=True, skip_locked=True)
+        )
+        record_use = (
+            update(api_keys).where(api_keys.c.id.in_(unlocked)).values(last_used_at=query.clock_timestamp())
+        )
         await query.execute(conn, record_use)
     return Principal(row["id"], row["workspace_id"], row["name"], frozenset(row["scopes"]), row["network_id"])
 

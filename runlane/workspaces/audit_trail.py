@@ -1,6 +1,5 @@
 """Search and export of a workspace's audit log, with the names of its actors."""
 
-import asyncio
 import csv
 import io
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.csv_cells import csv_cell
 from runlane.core.errors import Invalid
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -128,7 +128,7 @@ async def export_records(
         actor=actor,
     )
     await outbox.insert(conn, [event])
-    return await asyncio.to_thread(_encode, records, file_format)
+    return await run_in_thread(workspace_id, lambda: _encode(records, file_format))
 
 
 def _encode(records: Sequence[AuditRecord], file_format: ExportFormat) -> bytes:

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Table, delete, insert, update
+from sqlalchemy import Table, delete, insert, select, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -128,7 +128,10 @@ async def find_session(
     if row is None:
         return None
     if is_activity and row["is_stale"]:
-        touch = update(sessions).filter_by(id=row["id"]).values(active_at=query.clock_timestamp())
+        unlocked = (
+            select(sessions.c.id).filter_by(id=row["id"]).with_for_update(key_share=True, skip_locked=True)
+        )
+        touch = update(sessions).where(sessions.c.id.in_(unlocked)).values(active_at=query.clock_timestamp())
         await query.execute(conn, touch)
     return query.to_row(row, Session)
 

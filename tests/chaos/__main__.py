@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from runlane.logs import configure
-from tests.chaos import bus_report, ledger, recovery_run, work_run
+from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
@@ -117,6 +117,14 @@ def _run_recovery(failures: Sequence[str]) -> bool:
         return asyncio.run(recovery_run.run_recovery(Path(folder), failures, partial(print, flush=True)))
 
 
+def _run_neighbours() -> int:
+    configure("console", "error")
+    with tempfile.TemporaryDirectory(prefix="runlane-neighbours-", ignore_cleanup_errors=True) as folder:
+        return (
+            0 if asyncio.run(neighbours_run.run_neighbours(Path(folder), partial(print, flush=True))) else 1
+        )
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: random")
@@ -132,10 +140,13 @@ def main() -> int:
     parser.add_argument(
         "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
     )
+    parser.add_argument("--neighbours", action="store_true", help="run a hostile workspace beside another")
     arguments = parser.parse_args()
     os.environ.update({**WHEELS, **os.environ})
     if arguments.recovery is not None:
         return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
+    if arguments.neighbours:
+        return _run_neighbours()
     if arguments.times:
         return _print_times(arguments.samples)
     if arguments.work:

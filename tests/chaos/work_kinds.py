@@ -1,4 +1,4 @@
-"""A work kind whose handler writes an execution log that is independent of the queue."""
+"""Work kinds for chaos runs. `sleep` writes an execution log that is independent of the queue."""
 
 import asyncio
 import fcntl
@@ -48,6 +48,20 @@ async def sleep(context: HandlerContext[SleepPayload]) -> None:
         while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # polling
             await asyncio.sleep(0.05)
         _log_execution("end", context)
+
+
+class EmitPayload(Payload):
+    number: int
+    amounts: tuple[str | int, ...] = ()
+    """Only makes the payload costly to validate."""
+
+
+EMIT: Final = WorkKind(name="emit", payload=EmitPayload)
+
+
+@handler(EMIT)
+async def emit(context: HandlerContext[EmitPayload]) -> None:
+    context.emit("invoice.created", {"number": context.item.payload.number})
 
 
 def _log_execution(event: str, context: HandlerContext[SleepPayload]) -> None:

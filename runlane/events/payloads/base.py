@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
-from runlane.events.redaction.scrub import scrub_text
+from runlane.events.redaction.scrub import scrub_excerpt
 
 EVENT_SCHEMA_VERSION: Final = 1
 """Increased only for breaking changes to a payload. Source: event bridge specification, "The contract"."""
@@ -27,8 +27,11 @@ def _text(value: object) -> object:
 
 
 def _error(value: object) -> object:
-    # Redact before truncating, because a partial token may not be recognized.
-    return _storable(scrub_text(value), MAX_ERROR_LENGTH) if isinstance(value, str) else value
+    return (
+        _storable(scrub_excerpt(value, MAX_ERROR_LENGTH), MAX_ERROR_LENGTH)
+        if isinstance(value, str)
+        else value
+    )
 
 
 def _error_name(value: object) -> object:

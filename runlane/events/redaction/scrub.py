@@ -168,6 +168,16 @@ def scrub_text(text: str) -> str:
     return _truncate(masked) if len(text) > MAX_SCAN_LENGTH or len(masked) > MAX_SCAN_LENGTH else masked
 
 
+def scrub_excerpt(text: str, max_chars: int) -> str:
+    """Return the first `max_chars` characters of the redacted text, at a cost proportional to that number."""
+    # Read beyond the excerpt, because a credential that is cut in half may not be recognized.
+    window = text[: 4 * max_chars]
+    masked = scrub_text(window)
+    if len(window) < len(text):  # Masking can move the window's last word, which is cut, into the excerpt.
+        masked = masked[: max(masked.rfind(" "), len(masked) - max_chars, 0)] + TRUNCATION_MARKER
+    return masked[:max_chars]
+
+
 def _mask_text(text: str) -> str:
     return mask_escaped(_mask_decoded_text(text), _mask_decoded_text)
 

@@ -31,7 +31,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.crud import require_found
+from runlane.db.crud import Quota, require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -206,6 +206,18 @@ async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext 
     """Return the workspace and task queue of a job batch, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
+
+
+async def reserve_enrollment(conn: Connection, workspace_id: UUID, maximum: int) -> None:
+    """Check that a workspace may enroll another scan worker, or raise `Conflict` (`worker.too_many`).
+
+    Workers that have been offline for an hour do not count, so that replaced hosts need no cleanup.
+    """
+    is_recent = or_(
+        workers.c.status != WorkerStatus.OFFLINE, workers.c.heartbeat_at > _NOW - timedelta(hours=1)
+    )
+    is_enrolled = (workers.c.status != WorkerStatus.REVOKED, workers.c.deleted_at.is_(None))
+    await Quota("worker", workers, maximum).reserve(conn, workspace_id, is_recent, *is_enrolled)
 
 
 async def enroll(

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.events import scrub_text
@@ -154,7 +155,7 @@ async def _upsert(
     tracker: MergeTracker,
 ) -> dict[bytes, UUID]:
     unique = deduplicate(seen, _rank)
-    matches: dict[bytes, list[object]] = defaultdict(list)
+    matches: dict[bytes, list[dict[str, str | None]]] = defaultdict(list)
     for key, job, record in seen:
         match = {
             "matched_at": record.matched_at,
@@ -163,11 +164,21 @@ async def _upsert(
         }
         tracker.count_accepted(job, (key, *match.values()))
         if job.observed_at == unique[key].newest.observed_at:
-            matches[key].append({name: text and scrub_text(text) for name, text in match.items()})
-    values = [
-        {"fingerprint": _bytea(key), "matches": matches[key], **_row(observed, services, coverages)}
-        for key, observed in unique.items()
-    ]
+            matches[key].append(match)
+
+    def redact_rows() -> list[dict[str, object]]:
+        return [
+            {
+                "fingerprint": _bytea(key),
+                "matches": [
+                    {name: text and scrub_text(text) for name, text in each.items()} for each in matches[key]
+                ],
+                **_row(observed, services, coverages),
+            }
+            for key, observed in unique.items()
+        ]
+
+    values = await run_in_thread(seen[0][1].workspace_id, redact_rows)
     rows = await conn.fetch(_UPSERT, to_json(values))
 
     def build_events() -> None:

@@ -21,9 +21,10 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from runlane.core.offload import run_in_thread
 from runlane.db import commands
 from runlane.db.connection import Connection, Record, encode_json
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt, scrub_text
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
@@ -360,7 +361,13 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
 async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
     if not decisions:
         return
-    messages = [scrub_text(decision.error or "") for decision in decisions]
+    messages, partials = await run_in_thread(
+        decisions[0].attempt.workspace_id,
+        lambda: (
+            [scrub_text(d.error or "") for d in decisions],
+            [scrub_excerpt(d.partial, MAX_PARTIAL_CHARS) if d.partial else None for d in decisions],
+        ),
+    )
     await conn.execute(
         _WRITE_ERRORS,
         [d.attempt.workspace_id for d in decisions],
@@ -368,7 +375,7 @@ async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt])
         [d.attempt.attempt for d in decisions],
         [d.outcome for d in decisions],
         messages,
-        [scrub_text(d.partial)[:MAX_PARTIAL_CHARS] if d.partial else None for d in decisions],
+        partials,
         [
             hashlib.sha256(f"{d.outcome}\n{message}".encode()).digest()
             for d, message in zip(decisions, messages, strict=True)

@@ -9,9 +9,12 @@ import orjson
 from sqlalchemy import select
 
 from runlane.core import names
+from runlane.core.json_values import clean_text
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, jobs
+from runlane.events import scrub_text
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
 
@@ -48,8 +51,14 @@ async def publish_lines(conn: Connection, source: LogSource, first: int, lines: 
 
     Nothing is published unless the reporting worker owns the job attempt.
     """
-    if await query.fetch_value(conn, select(job_attempts.c.job_id).filter_by(**asdict(source))):
-        await conn.execute(_NOTIFY, names.TAILS_CHANNEL, _build_payloads(source, first, lines))
+    owned = select(job_attempts.c.workspace_id).filter_by(**asdict(source))
+    if workspace_id := await query.fetch_value(conn, owned):
+        payloads = await run_in_thread(
+            ("workers", workspace_id),
+            lambda: _build_payloads(source, first, lines),
+            size_chars=sum(map(len, lines)),
+        )
+        await conn.execute(_NOTIFY, names.TAILS_CHANNEL, payloads)
 
 
 async def request_tail(conn: Connection, job_id: UUID, job: TailedJob, *, is_new: bool) -> None:
@@ -72,7 +81,7 @@ def _build_payloads(source: LogSource, first: int, lines: Sequence[str]) -> list
     group: list[str] = []
     begin, size = first, 0
     for number, line in enumerate(lines, first):
-        truncated = _truncate(line)
+        truncated = _truncate(scrub_text(clean_text(line)))
         line_bytes = len(orjson.dumps(truncated)) + 1
         if group and size + line_bytes > _MAX_PAYLOAD_BYTES:
             payloads.append(_encode_payload(source, begin, group))

@@ -18,10 +18,11 @@ from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.errors import Invalid, Unavailable
+from runlane.core.offload import MAX_INLINE_CHARS, run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import uploads, workers
-from runlane.events import scrub_argvs, scrub_text
+from runlane.events import scrub_argvs, scrub_excerpt, scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.outcomes import JobReason, sum_rejections
@@ -141,6 +142,11 @@ WITH batch AS MATERIALIZED (
 SELECT (SELECT category FROM batch), ARRAY(SELECT job_id FROM staged)
 """
 
+_UNSTAGED = """
+SELECT workspace_id, job_id, attempt FROM job_attempts
+WHERE dispatch_id = $1 AND worker_id = $2 AND incarnation = $3 AND ended_at IS NULL AND staged_at IS NULL
+"""
+
 _STAGED_BEFORE = """
 SELECT a.job_id FROM job_attempts a
 JOIN unnest($4::uuid[], $5::int[]) AS m (job_id, attempt) ON a.job_id = m.job_id AND a.attempt = m.attempt
@@ -160,8 +166,9 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
     """
     members = submission.members
     owner = (submission.dispatch_id, submission.worker_id, submission.incarnation)
+    outcomes = await _redact_outcomes(conn, owner, members)
     ((category, staged),) = await conn.fetch(
-        _STAGE, *owner, submission.category, _encode_outcomes(members), *_describe_body(submission)
+        _STAGE, *owner, submission.category, outcomes, *_describe_body(submission)
     )
     if category is not None and submission.category not in (None, category):
         raise Invalid(
@@ -189,6 +196,22 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
     if body := submission.body:
         return body, None, len(body), hashlib.sha256(body).digest()
     return None, None, None, None
+
+
+async def _redact_outcomes(
+    conn: Connection, owner: tuple[UUID, UUID, UUID], members: Sequence[JobOutcome]
+) -> dict[str, dict[str, object]]:
+    """Apply `_encode_outcomes`. If there is much text, first leave out other workers' attempts."""
+    texts = (text for m in members for text in (m.error or "", *(m.argv or ()), *m.rejected))
+    if sum(len(text) + 1 for text in texts) <= MAX_INLINE_CHARS:
+        return _encode_outcomes(members)
+    rows = await conn.fetch(_UNSTAGED, *owner)
+    reported = {(member.job_id, member.attempt): member for member in members}
+    owned = [member for row in rows if (member := reported.get((row["job_id"], row["attempt"])))]
+    if not owned:
+        return {}
+    # A shared worker must not wait for the thread that the workspace's own requests keep busy.
+    return await run_in_thread(("workers", rows[0]["workspace_id"]), lambda: _encode_outcomes(owned))
 
 
 def _encode_outcomes(members: Sequence[JobOutcome]) -> dict[str, dict[str, object]]:
@@ -236,8 +259,7 @@ def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
 def _clean_error(text: str | None) -> str | None:
     if not text:
         return None
-    # Redact before truncating: half a token may not be recognized.
-    return scrub_text(text.replace("\x00", "\N{REPLACEMENT CHARACTER}"))[:MAX_ERROR_CHARS]
+    return scrub_excerpt(text.replace("\x00", "\N{REPLACEMENT CHARACTER}"), MAX_ERROR_CHARS)
 
 
 _UNREFERENCED: Final = """

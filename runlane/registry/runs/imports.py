@@ -10,20 +10,21 @@ found, so a missing item may simply not have been scanned.
 
 import secrets
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
+from io import BytesIO
 from itertools import groupby
 from typing import Final
 from uuid import UUID, uuid5
 
-import orjson
 from sqlalchemy import func, select
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import TooLarge
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
@@ -44,10 +45,13 @@ from runlane.registry.targets.service import create_imported_targets
 from runlane.tools import TOOLS, Category
 from runlane.tools.addresses import is_allowed, parse_address
 from runlane.tools.outcomes import add_rejection, sum_rejections
-from runlane.tools.scan_files import ScanEntry, ScanFile
+from runlane.tools.scan_index import IndexEntry, ScanIndex
 
 MAX_HOSTS: Final = 10_000
 """Hosts per file. Subdomains count once per target."""
+
+MAX_BATCH_BYTES: Final = 16 * 1024**2
+"""The size of the records that are in memory at once. This fits all 65,535 ports of a host."""
 
 _HOSTS_PER_BATCH: Final = 25
 _STEP_ID: Final = "import"
@@ -58,7 +62,7 @@ class ScanImport:
     """A parsed file to import. `network` is the name or ID of the internal network that was scanned."""
 
     workspace_id: UUID
-    file: ScanFile
+    file: ScanIndex
     name: str
     created_by: str
     actor: Actor | None = None
@@ -103,7 +107,7 @@ class _Job:
     host: str
     category: Category
     target_id: UUID | None = None
-    entries: Sequence[ScanEntry] = ()
+    entries: Sequence[IndexEntry] = ()
     observed_at: datetime | None = None
     rejected: Mapping[str, int] = field(default_factory=dict)
 
@@ -155,19 +159,17 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
     Raises:
         NotFound: `network.not_found`.
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
-        TooLarge: The file has more than `MAX_HOSTS` hosts.
+        TooLarge: The file has more than `MAX_HOSTS` hosts, or more than `MAX_BATCH_BYTES` for one host.
     """
     await check_open_run_limit(conn, request.workspace_id)
     _check_size(len({e.host for e in request.file.entries if e.category is not Category.SUBDOMAINS}))
     space = await get_address_space(conn, request.workspace_id, request.network)
     entries, target_ids, created = await _assign_targets(conn, request, space)
-    planned = _plan_jobs(request, entries, target_ids)
-    # A host's jobs share a batch, so that its services are merged before its findings and URLs.
-    by_host = [list(group) for _, group in groupby(planned, lambda job: (job.target_id, job.host))]
+    planned = await run_in_thread(request.workspace_id, lambda: _plan_jobs(request, entries, target_ids))
+    batches = list(_group_batches(planned))
     run_id = await _insert_run(conn, request, planned)
     worker_id = await _ensure_worker(conn, request.workspace_id)
-    for start in range(0, len(by_host), _HOSTS_PER_BATCH):
-        batch = [job for group in by_host[start : start + _HOSTS_PER_BATCH] for job in group]
+    for batch in batches:
         await _stage_batch(conn, request, run_id, worker_id, batch)
     await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return StartedImport(run_id, request.file.format, created)
@@ -202,7 +204,7 @@ def _check_size(hosts: int) -> None:
 
 async def _assign_targets(
     conn: Connection, request: ScanImport, space: AddressSpace
-) -> tuple[list[ScanEntry], dict[str, UUID], int]:
+) -> tuple[list[IndexEntry], dict[str, UUID], int]:
     """Find or create the target that each record of an imported scan file belongs to.
 
     Returns the records, the target id of each host, and the number of targets created.
@@ -211,47 +213,67 @@ async def _assign_targets(
     hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}
     target_ids = await find_host_targets(conn, *scope, hosts)
     entries = [
-        _at_address(entry) if entry.host not in target_ids and entry.address in target_ids else entry
+        entry._replace(host=str(entry.address), is_host_replaced=True)
+        if entry.host not in target_ids and entry.address in target_ids
+        else entry
         for entry in request.file.entries
     ]
-    missing = {
-        host
-        for host in {entry.host for entry in entries} - target_ids.keys()
-        if not space.is_bound or parse_address(host) is None or is_allowed(host, space.cidrs, is_bound=True)
-    }
+
+    def is_in_network(host: str) -> bool:
+        return (
+            not space.is_bound or parse_address(host) is None or is_allowed(host, space.cidrs, is_bound=True)
+        )
+
+    unmatched = {entry.host for entry in entries} - target_ids.keys()
+    missing = await run_in_thread(request.workspace_id, lambda: set(filter(is_in_network, unmatched)))
     if not missing or not request.create_targets:
         return entries, target_ids, 0
-    values = outermost_hosts(missing, request.file.domains)
+    values = await run_in_thread(request.workspace_id, lambda: outermost_hosts(missing, request.file.domains))
     _check_size(len(values))
     created = await create_imported_targets(conn, *scope, values, request.actor)
     return entries, target_ids | await find_host_targets(conn, *scope, missing), created
 
 
-def _at_address(entry: ScanEntry) -> ScanEntry:
-    record = entry.record and {**entry.record, "host": entry.address}
-    return replace(entry, host=str(entry.address), record=record)
+def _group_batches(planned: Sequence[_Job]) -> Iterator[list[_Job]]:
+    """Group jobs into batches. A host's jobs stay together, so services are merged before findings."""
+    batch: list[_Job] = []
+    hosts = batch_bytes = 0
+    for _, group in groupby(planned, lambda job: (job.target_id, job.host)):
+        host_jobs = list(group)
+        size_bytes = sum(entry.size_bytes for job in host_jobs for entry in job.entries)
+        if size_bytes > MAX_BATCH_BYTES:
+            raise TooLarge(
+                f"The records of {host_jobs[0].entries[0].host} have {size_bytes} bytes. "
+                f"Split the file so that each part has at most {MAX_BATCH_BYTES} bytes per host."
+            )
+        if hosts == _HOSTS_PER_BATCH or batch_bytes + size_bytes > MAX_BATCH_BYTES:
+            yield batch
+            batch, hosts, batch_bytes = [], 0, 0
+        batch += host_jobs
+        hosts, batch_bytes = hosts + 1, batch_bytes + size_bytes
+    yield batch
 
 
 def _plan_jobs(
-    request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
+    request: ScanImport, entries: Sequence[IndexEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
     """Group an imported file's records into jobs, one per host and record type (such as ports or findings).
 
     Subdomain records get one job per target instead. The returned list starts with an extra job that only
     reports the number of rejected records and the reasons.
     """
-    rejected = request.file.rejected
+    rejected = dict(request.file.rejected)
     reason = (
         "The address is outside the selected internal network."
         if request.create_targets
         else "The host does not belong to any existing target."
     )
-    groups: dict[tuple[UUID, str, Category], list[ScanEntry]] = defaultdict(list)
+    groups: dict[tuple[UUID, str, Category], list[IndexEntry]] = defaultdict(list)
     for entry in entries:
         if entry.host in target_ids:
             asset = "" if entry.category is Category.SUBDOMAINS else entry.host
             groups[target_ids[entry.host], asset, entry.category].append(entry)
-        elif entry.record is not None:
+        elif entry.size_bytes:
             add_rejection(rejected, reason)
     planned = [_Job(request.name, Category.BENCH, rejected=rejected)]
     for (target_id, host, category), group in sorted(groups.items()):
@@ -289,7 +311,10 @@ async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_
     await mark_running(conn, run_id)
     if hosts := [(job.target_id, job.host, job.observed_at) for job in planned if job.target_id and job.host]:
         rows = await conn.fetch(_INSERT_ASSETS, workspace_id, run_id, *zip(*hosts, strict=True))
-        await outbox.insert(conn, [asset_discovered(workspace_id, run_id, *row) for row in rows])
+        events = await run_in_thread(
+            workspace_id, lambda: [asset_discovered(workspace_id, run_id, *row) for row in rows]
+        )
+        await outbox.insert(conn, events)
     return run_id
 
 
@@ -339,13 +364,14 @@ async def _stage_batch(
         ),
         *zip(*((job.target_id, job.host, job.category, job.observed_at) for job in batch), strict=True),
     )
-    outcomes, lines = [], []
+    outcomes, body = [], BytesIO()
     for row, job in zip(rows, batch, strict=True):
         outcome = JobOutcome(
             row["id"], 1, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
         )
         outcomes.append(outcome._replace(rejected=job.rejected))
-        records = [entry.record for entry in job.entries if entry.record is not None]
-        lines.append(orjson.dumps({"job": str(row["id"]), "attempt": 1, "records": records}) + b"\n")
-    await stage_results(conn, ResultSubmission(worker_id, worker_id, dispatch_id, outcomes, b"".join(lines)))
+        body.write(b'{"job":"%b","attempt":1,"records":[' % str(row["id"]).encode())
+        request.file.copy_records(job.entries, body)
+        body.write(b"]}\n")
+    await stage_results(conn, ResultSubmission(worker_id, worker_id, dispatch_id, outcomes, body.getvalue()))
     await outbox.insert(conn, [job_created_event(row["id"], run_id, row) for row in rows])

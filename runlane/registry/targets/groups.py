@@ -7,7 +7,6 @@ that has all of those tags.
 An unknown group id raises `group.not_found`, except in functions that return a page of results.
 """
 
-from asyncio import to_thread
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
@@ -19,6 +18,7 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import validate_resource_name
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
@@ -274,7 +274,10 @@ async def _normalize_members(
             return value
 
     # Parsing thousands of values would block the event loop.
-    return replace(members, values=await to_thread(lambda: [normalize(value) for value in members.values]))
+    return replace(
+        members,
+        values=await run_in_thread(workspace_id, lambda: [normalize(value) for value in members.values]),
+    )
 
 
 async def _change_members(

@@ -1,7 +1,8 @@
 """Matching of the hosts in an imported scan file to the targets that contain them."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from ipaddress import ip_network
+from itertools import islice
 from typing import Final
 from uuid import UUID
 
@@ -13,6 +14,8 @@ from runlane.tools.addresses import parse_address
 from runlane.tools.targets import MAX_NETWORK_ADDRESSES
 
 _MAX_HOST_BITS: Final = MAX_NETWORK_ADDRESSES.bit_length() - 1
+_HOSTS_PER_QUERY: Final = 250
+"""Limits memory and the time between awaits: one name can have over 100 parent domains."""
 
 
 async def find_host_targets(
@@ -23,13 +26,20 @@ async def find_host_targets(
     For example, `a.shop.example.com` maps to the target `shop.example.com` rather than `example.com`. A host
     is left out if no target contains it.
     """
-    candidates = {host: list(_containing_values(host)) for host in hosts}
-    statement = select_targets(workspace_id).where(
-        targets.c.network_id == network_id,
-        query.any_of(targets.c.value, {value for values in candidates.values() for value in values}),
-    )
-    ids: Mapping[str, UUID] = {row.value: row.id for row in await query.fetch_all(conn, statement, TargetRow)}
-    return {host: ids[value] for host, values in candidates.items() for value in values[::-1] if value in ids}
+    found: dict[str, UUID] = {}
+    remaining = iter(hosts)
+    while candidates := {
+        host: list(_containing_values(host)) for host in islice(remaining, _HOSTS_PER_QUERY)
+    }:
+        statement = select_targets(workspace_id).where(
+            targets.c.network_id == network_id,
+            query.any_of(targets.c.value, {value for values in candidates.values() for value in values}),
+        )
+        ids = {row.value: row.id for row in await query.fetch_all(conn, statement, TargetRow)}
+        found |= {
+            host: ids[value] for host, values in candidates.items() for value in values[::-1] if value in ids
+        }
+    return found
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:

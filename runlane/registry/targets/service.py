@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
-from asyncio import to_thread
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -16,6 +15,7 @@ from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.offload import run_in_thread
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
@@ -218,7 +218,9 @@ async def import_targets(
     """
     space = await get_address_space(conn, workspace_id, request.network)
     # Parsing a large file would block the event loop.
-    file = await to_thread(read_targets, request.text, request.format, space.cidrs, is_bound=space.is_bound)
+    file = await run_in_thread(
+        workspace_id, lambda: read_targets(request.text, request.format, space.cidrs, is_bound=space.is_bound)
+    )
     if file.errors:
         return ImportResult(0, 0, 0, file.errors)
     rows = await conn.fetch(
@@ -245,7 +247,10 @@ async def create_imported_targets(
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
     added = [row for row in rows if row["is_new"]]
-    await outbox.insert(conn, _created_events(workspace_id, network_id, added, actor))
+    events = await run_in_thread(
+        workspace_id, lambda: _created_events(workspace_id, network_id, added, actor)
+    )
+    await outbox.insert(conn, events)
     return len(added)
 
 

@@ -1,6 +1,6 @@
 """Incremental parsing of nmap's XML output, for live scans and imported files.
 
-The XML includes text from scanned hosts, so entity declarations are rejected and nesting is limited.
+The XML includes text from scanned hosts, so an internal DTD subset is rejected and nesting is limited.
 
 Source: nmap.dtd, and `nselib/vulns.lua` for the reports of vulnerability scripts.
 """
@@ -42,7 +42,7 @@ class ElementParser:
         self._parser.StartElementHandler = self._start
         self._parser.EndElementHandler = self._end
         self._parser.CharacterDataHandler = self._builder.data
-        self._parser.EntityDeclHandler = self._refuse_entity
+        self._parser.StartDoctypeDeclHandler = self._check_doctype
 
     @property
     def line(self) -> int:
@@ -55,8 +55,9 @@ class ElementParser:
         except expat.ExpatError as error:
             raise MalformedRecord(f"The XML is malformed: {expat.ErrorString(error.code)}.") from error
 
-    def _refuse_entity(self, *_: object) -> None:
-        raise MalformedRecord("The XML declares entities, which are not allowed.")
+    def _check_doctype(self, _name: str, _system_id: object, _public_id: object, has_subset: int) -> None:
+        if has_subset:  # Its entities and attribute defaults can expand a small file to gigabytes.
+            raise MalformedRecord("The XML has an internal DTD subset. Remove the […] from its DOCTYPE.")
 
     def _start(self, name: str, attributes: dict[str, str]) -> None:
         self._size += 1

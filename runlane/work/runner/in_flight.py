@@ -10,7 +10,7 @@ from typing import Any, Final
 from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.model import (
     AttemptFailure,
@@ -165,7 +165,7 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         return item.usage_report()
     claimed = item.claimed
     min_delay = timedelta(seconds=failure.delay_s)
-    message = scrub_text(failure.message)[:_MAX_MESSAGE]  # Mask first: truncating can split a credential.
+    message = scrub_excerpt(failure.message, _MAX_MESSAGE)
     return AttemptFailure(
         claimed.ref,
         "\n".join([message, *(f"  {line}" for line in failure.traceback)]),

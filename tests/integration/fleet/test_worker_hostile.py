@@ -1,10 +1,13 @@
 """A scan host that misuses its own credential."""
 
+import threading
 from uuid import uuid4
 
 import pytest
 
 from runlane.core.errors import Invalid
+from runlane.events.redaction import scrub
+from tests.support.costly_requests import COSTLY_TEXT, failed_outcome, invented_results
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import claimed_host, joined_host, next_message, open_stream, package
 
@@ -44,3 +47,42 @@ async def test_new_control_stream_closes_the_previous_one(deployment: WorkerHarn
         assert await next_message(first, "ended")
         assert await next_message(second, "ping")
         assert await deployment.is_online("host")
+
+
+@pytest.fixture
+def redacted(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
+    """The length of each costly text that is redacted, and whether that blocks the event loop."""
+    calls, mask = [], scrub._mask_text
+
+    def record(text: str) -> str:
+        if text.startswith("password=a "):
+            calls.append((len(text), threading.current_thread() is threading.main_thread()))
+        return mask(text)
+
+    monkeypatch.setattr(scrub, "_mask_text", record)
+    return calls
+
+
+async def test_text_about_unowned_jobs_is_not_redacted(
+    deployment: WorkerHarness, redacted: list[tuple[int, bool]]
+) -> None:
+    async with joined_host(deployment) as host:
+        response = await host.api.stage_results(invented_results(), None)
+        await host.api.tail(str(uuid4()), 1, 0, [COSTLY_TEXT[:2000]] * 200)
+
+    assert len(response.stale) == 14
+    assert redacted == []
+
+
+async def test_long_error_is_cut_and_redacted_in_a_thread(
+    deployment: WorkerHarness, redacted: list[tuple[int, bool]]
+) -> None:
+    async with claimed_host(deployment, 1) as (host, dispatch_id, claimed):
+        members = [failed_outcome(claimed.jobs[0].job_id)] * 14
+        await host.api.stage_results({**package(host, dispatch_id, claimed).fields, "members": members}, None)
+
+    assert redacted == [(8000, False)]
+    assert (
+        await deployment.pool.fetchval("SELECT staged_error FROM job_attempts")
+        == ("password=*** " * 200)[:2000]
+    )

@@ -10,7 +10,8 @@ from runlane.core.errors import Invalid
 from runlane.knowledge import cvss, extraction, renderers
 from runlane.knowledge.handlers import parsing
 from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, MalformedDocument
-from runlane.knowledge.pack import default_pack_text, load_pack
+from runlane.knowledge.pack import check_pack, compile_pattern, default_pack_text, load_pack
+from tests.support.costly_requests import costly_pack
 from tests.support.knowledge.advisories import CVE, cve, osv, pdf
 
 STATED = {"severity high", "affected nginx >=1.2.0 <=1.4.2", "fixed_in nginx 1.4.3"}
@@ -249,12 +250,21 @@ def test_runaway_parsing_is_interrupted() -> None:
         ("predicates: {a: {title: A, type: text, policy: rank, patterns: [a]}}", "group named 'value'"),
     ],
 )
-def test_invalid_packs_name_the_problem(addition: str, message: str) -> None:
+async def test_invalid_packs_name_the_problem(addition: str, message: str) -> None:
     with pytest.raises(Invalid) as raised:
-        load_pack(f"extends: security\n{addition}")
+        await check_pack(f"extends: security\n{addition}")
 
     assert message in str(raised.value.fields)
 
 
-def test_built_in_pack_passes_the_checks_of_a_custom_pack() -> None:
+async def test_built_in_pack_passes_the_checks_of_a_custom_pack() -> None:
+    await check_pack(default_pack_text())
+
     assert load_pack(default_pack_text()) == load_pack()
+
+
+def test_loading_a_stored_pack_compiles_no_pattern() -> None:
+    before = compile_pattern.cache_info()
+
+    assert load_pack(costly_pack(4)).name == "costly"
+    assert compile_pattern.cache_info() == before

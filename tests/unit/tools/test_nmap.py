@@ -116,7 +116,10 @@ def test_entities_and_deep_nesting_are_rejected() -> None:
     )
     deep = f"<nmaprun>{'<host>' * 50}"
 
-    assert read_nmap(bomb)[:2] == ([], ["The XML declares entities, which are not allowed."])
+    assert read_nmap(bomb)[:2] == (
+        [],
+        ["The XML has an internal DTD subset. Remove the […] from its DOCTYPE."],
+    )
     assert read_nmap(deep)[:2] == ([], ["The XML is nested more than 32 levels deep."])
 
 

@@ -59,7 +59,7 @@ def test_empty_file_is_valid(content: bytes) -> None:
         (b"www.lab.test\n", 1),
         (b"\n" + NMAP_XML.replace(b"</hostnames>", b"</host>"), 9),
         (NMAP_XML.removesuffix(b"\n</nmaprun>\n"), 23),
-        (b'<!DOCTYPE x [\n<!ENTITY a SYSTEM "file:///etc/passwd">]><nmaprun>&a;</nmaprun>', 2),
+        (b'\n<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><nmaprun>&a;</nmaprun>', 2),
         (b"<html></html>", 1),
     ],
     ids=range(12),

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
 
 
@@ -11,16 +11,17 @@ class FairSemaphore:
 
     An owner may take a permit only while it holds fewer permits than are free. With 100 permits, the first
     owner can take 50 and the second 25. When several owners are waiting, the one that holds the fewest
-    permits goes first.
+    permits goes first. `max_per_owner` lowers the share further.
     """
 
-    def __init__(self, permits: int) -> None:
+    def __init__(self, permits: int, max_per_owner: int | None = None) -> None:
+        self._max_per_owner = max_per_owner or permits
         self._free = permits
-        self._held: Counter[str] = Counter()
-        self._waiting: list[tuple[str, asyncio.Future[None]]] = []
+        self._held: Counter[Hashable] = Counter()
+        self._waiting: list[tuple[Hashable, asyncio.Future[None]]] = []
 
     @asynccontextmanager
-    async def acquire(self, owner: str) -> AsyncIterator[None]:
+    async def acquire(self, owner: Hashable) -> AsyncIterator[None]:
         """Wait for a permit and hold it for the duration of the block."""
         await self._wait_for_permit(owner)
         try:
@@ -28,7 +29,10 @@ class FairSemaphore:
         finally:
             self._release(owner)
 
-    async def _wait_for_permit(self, owner: str) -> None:
+    def is_held_by(self, owner: Hashable) -> bool:
+        return owner in self._held
+
+    async def _wait_for_permit(self, owner: Hashable) -> None:
         if self._can_grant(owner):
             self._grant(owner)
             return
@@ -43,14 +47,14 @@ class FairSemaphore:
                 self._release(owner)
             raise
 
-    def _can_grant(self, owner: str) -> bool:
-        return self._held[owner] < self._free
+    def _can_grant(self, owner: Hashable) -> bool:
+        return self._held[owner] < min(self._free, self._max_per_owner)
 
-    def _grant(self, owner: str) -> None:
+    def _grant(self, owner: Hashable) -> None:
         self._free -= 1
         self._held[owner] += 1
 
-    def _release(self, owner: str) -> None:
+    def _release(self, owner: Hashable) -> None:
         self._free += 1
         self._held[owner] -= 1
         if not self._held[owner]:

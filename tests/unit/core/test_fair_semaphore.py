@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from activities.fair_semaphore import FairSemaphore
+from runlane.core.fair_semaphore import FairSemaphore
 
 
 class PermitHolders:
