@@ -17,6 +17,7 @@ from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.functions import WorkerFunctions
 from runlane.work.registry import register_kinds
+from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.liveness import LOCK_FOLDER, hold_lock, watch_for_dead_workers
 from runlane.work.runner.process import Program
@@ -30,6 +31,7 @@ log = structlog.get_logger(__name__)
 def build_functions(settings: Settings) -> WorkerFunctions:
     """Return the functions, such as database writes, that the queue worker runs on behalf of handlers."""
     functions = WorkerFunctions()
+    client_functions.register(functions)
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
     return functions

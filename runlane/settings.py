@@ -60,6 +60,7 @@ from runlane.work.kinds import (
 )
 from runlane.work.states import AgingPolicy
 from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
+from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.tls import CA_FILE_VARIABLE
 
 _PREFIX = "RUNLANE_"
@@ -67,7 +68,7 @@ _PREFIX = "RUNLANE_"
 LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
-    | {"RUNLANE_SERVER_SOURCE", names.HANDLER_MARKER_ENV}
+    | {"RUNLANE_SERVER_SOURCE", HANDLER_MARKER_ENV}
     | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
 """Variables that the embedded stack, the launcher, the CLI or psql read directly; they are not settings."""

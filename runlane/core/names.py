@@ -111,8 +111,6 @@ DELIVER_PREFIX: Final = "deliver/"
 
 WORK_ID_PREFIX: Final = "work_item:"
 """Optional prefix of a work item id in requests. Logs include it; responses do not."""
-HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
-"""Environment variable that identifies a handler process and its descendants."""
 
 _EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1").bytes
 

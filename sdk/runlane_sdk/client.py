@@ -2,28 +2,54 @@
 
 import json
 import math
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
 from uuid import UUID
 
 from pydantic import ValidationError
 
-from runlane_sdk.effects import Codec, FollowUp, to_json
-from runlane_sdk.errors import ApiError, EventsMissed, InvalidInput, WorkFailed
-from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.effects import Codec, FollowUp, Function, to_json
+from runlane_sdk.errors import (
+    ApiError,
+    Error,
+    EventsMissed,
+    InvalidInput,
+    NotConfigured,
+    PermanentError,
+    WorkFailed,
+)
+from runlane_sdk.handlers import WorkHandler, call_worker
 from runlane_sdk.kinds import Payload
 from runlane_sdk.models import Event, Finding, Run, WorkItem
-from runlane_sdk.rest import Query, RestClient, load_profile, parse_sse
+from runlane_sdk.protocol import FollowUpSpec
+from runlane_sdk.rest import (
+    HANDLER_MARKER_ENV,
+    NO_TASK_CREDENTIALS,
+    Query,
+    RestClient,
+    load_profile,
+    parse_sse,
+)
+from runlane_sdk.round_trip import require_unmasked
+
+if TYPE_CHECKING:
+    import httpx2
 
 T = TypeVar("T")
 
 _MIN_POLL_S: Final = 0.05
 _MAX_POLL_S: Final = 1.0
 _UNSUCCESSFUL: Final = ("failed", "cancelled")
+MAX_WAIT_FOR_START_S: Final = 60
+"""Tasks that wait for items could otherwise keep all the slots that those items need."""
+
+ENQUEUE: Final = Function("work.enqueue", FollowUpSpec, UUID)
+GET_ITEM: Final = Function("work.get_item", UUID, WorkItem)
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -80,13 +106,21 @@ class ItemHandle(Generic[T]):
 
 
 class Client(RestClient):
-    """A blocking, thread-safe client for Runlane's API. A failed request raises `ApiError`.
+    """A blocking, thread-safe and fork-safe client for Runlane's API. A failed request raises `ApiError`.
 
     Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that
     `runlane up` saved. Methods that take `filters` send them as query parameters.
+
+    In a task, a client without arguments has no key. `enqueue`, `get_item` and `result` then go through the
+    queue worker, act in the running item's workspace and raise `PermanentError` or `TransientError`. Other
+    methods raise `NotConfigured`.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
+        self._uses_worker = api_url is None and api_key is None and HANDLER_MARKER_ENV in os.environ
+        if self._uses_worker:
+            super().__init__("", "")
+            return
         if api_url is None and api_key is None:
             profile = load_profile()
             api_url, api_key = profile.api_url, profile.api_key
@@ -96,6 +130,11 @@ class Client(RestClient):
                 "and RUNLANE_API_KEY or the local installation."
             )
         super().__init__(api_url, api_key)
+
+    def _open_client(self) -> "httpx2.Client":
+        if self._uses_worker:
+            raise NotConfigured(NO_TASK_CREDENTIALS)
+        return super()._open_client()
 
     def enqueue(
         self,
@@ -118,12 +157,18 @@ class Client(RestClient):
                 "items."
             )
         delay_s = options.pop("delay", timedelta(0)).total_seconds()
-        item = {"kind": kind, "payload": payload or {}, "after": after, "delay_s": delay_s, **options}
-        body = json.loads(to_json({"items": [item]}, "payload"))
+        text = to_json(payload or {}, "payload")
+        require_unmasked(payload, text, "payload")
+        item = {"kind": kind, "after": after, "delay_s": delay_s, **options}
+        if self._uses_worker:
+            return ItemHandle(call_worker(ENQUEUE, _build_spec(item, text)), self)
+        body = json.loads(to_json({"items": [item | {"payload": json.loads(text)}]}, "payload"))
         response: Any = self.post("/v1/work-items", body, idempotent=True)
         return ItemHandle(UUID(response["items"][0]["id"]), self)
 
     def get_item(self, item_id: UUID | str) -> WorkItem:
+        if self._uses_worker:
+            return call_worker(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
         return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
 
     def cancel_item(self, item_id: UUID | str) -> None:
@@ -138,7 +183,10 @@ class Client(RestClient):
         Raises:
             WorkFailed: The item or one of its dependencies failed or was cancelled.
             TimeoutError: The item has not ended. It stays in the queue.
+            PermanentError: In a task and without a `timeout`, the item has not started within
+                `MAX_WAIT_FOR_START_S` (`work.not_started`).
         """
+        start_by = time.monotonic() + MAX_WAIT_FOR_START_S
         for item in _poll(lambda: self.get_item(item_id), timeout):
             if item.status == "done":
                 return item.result
@@ -153,6 +201,14 @@ class Client(RestClient):
                         f"{other.status}.",
                         item,
                     )
+            if item.status == "running":
+                start_by = time.monotonic() + MAX_WAIT_FOR_START_S
+            elif self._uses_worker and timeout is None and time.monotonic() > start_by:
+                raise PermanentError(
+                    f"{subject} has not started within {MAX_WAIT_FOR_START_S} s. A waiting task keeps its "
+                    "worker slot. Read the result in a task enqueued with after=[item], or pass a timeout.",
+                    code="work.not_started",
+                )
         raise TimeoutError(f"Work item {item_id} did not end within {timeout} s.")
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
@@ -226,6 +282,14 @@ class Client(RestClient):
         return ids[0]
 
 
+def _build_spec(item: Mapping[str, object], payload: str) -> FollowUpSpec:
+    fields = {"priority": None, "key": None, "source": None, "payload": payload, **item}
+    try:
+        return FollowUpSpec.model_validate(fields, strict=False)
+    except ValidationError as error:
+        raise InvalidInput.from_validation(error, f"Cannot enqueue {item['kind']}.", "work.options") from None
+
+
 def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
     """Yield the result of `read` repeatedly, at growing intervals, until `timeout` seconds have passed.
 
@@ -239,7 +303,7 @@ def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
         interval = min(1.5 * interval, _MAX_POLL_S)
         try:
             yield read()
-        except ApiError as error:
+        except Error as error:
             if not error.retryable:
                 raise
 

@@ -15,6 +15,7 @@ from pydantic_core import to_jsonable_python
 
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import PRIORITIES, Payload, WorkKind
+from runlane_sdk.round_trip import require_unmasked
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
@@ -229,6 +230,7 @@ class AttemptEffects:
             detail = f"Pass a statement's arguments as a list or tuple, not a {type(args).__name__}."
             raise InvalidInput(detail, code="work.write")
         text = writer.args.encode(args)
+        require_unmasked(args, text, "write")
         size = self._write_bytes + len(writer.name) + len(text.encode())
         if len(self.writes) >= MAX_WRITES or size > MAX_TRANSFER_BYTES:
             detail = f"An attempt can commit at most {MAX_WRITES} writes and {MAX_TRANSFER_BYTES} bytes."

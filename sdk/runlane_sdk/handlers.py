@@ -14,8 +14,18 @@ from itertools import count
 from typing import Any, Final, Generic, Protocol
 from uuid import UUID
 
-from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, FollowUpOptions, Function, ResultT, Writer
-from runlane_sdk.errors import InvalidInput
+from runlane_sdk.effects import (
+    MAX_VALUE_BYTES,
+    ArgsT,
+    AttemptEffects,
+    FollowUp,
+    FollowUpOptions,
+    Function,
+    ResultT,
+    Writer,
+    to_json,
+)
+from runlane_sdk.errors import InvalidInput, PermanentError
 from runlane_sdk.kinds import Payload, PayloadT, PayloadT_co, WorkKind
 from runlane_sdk.protocol import (
     MAX_EXTENSION_S,
@@ -24,6 +34,12 @@ from runlane_sdk.protocol import (
     ProgressMessage,
     UsageMessage,
     build_progress,
+)
+from runlane_sdk.round_trip import require_unmasked
+
+NO_WORKER: Final = (
+    "Only a running task's own process can call the queue worker. Make this call in the task or its threads, "
+    "not at import time, in a child process or after the task has returned."
 )
 
 _REQUEST_IDS: Final = count()
@@ -119,8 +135,11 @@ class HandlerContext(Generic[PayloadT_co]):
 
         If the function fails, this raises `TransientError` or `PermanentError`.
         """
+        return function.result.decode(await asyncio.wrap_future(self._request(function, args)))
+
+    def _request(self, function: Function[ArgsT, Any], args: ArgsT) -> Future[str]:
         request = CallMessage(id=next(_REQUEST_IDS), name=function.name, args=function.args.encode(args))
-        return function.result.decode(await asyncio.wrap_future(self._link.request(request)))
+        return self._link.request(request)
 
     async def extend_lease(self, duration: timedelta) -> bool:
         """Extend the work item's lease to at least `duration` from now. Return False if the lease is lost.
@@ -141,6 +160,16 @@ def current_context() -> HandlerContext[Payload]:
             "Enqueue the task instead of calling it directly."
         )
     return context
+
+
+def call_worker(function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+    """Make the running handler's `HandlerContext.call`, and block until its result arrives."""
+    if not _RUNNING:
+        raise PermanentError(NO_WORKER, code="work.no_worker")
+    context = current_context()
+    if context.is_cancelled:  # Cancellation cannot interrupt a thread or a blocked event loop.
+        raise asyncio.CancelledError
+    return function.result.decode(context._request(function, args).result())
 
 
 @contextmanager
@@ -167,6 +196,12 @@ class WorkHandler(Generic[PayloadT]):
     def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
         self.kind = kind
         self.run = run
+
+    def encode_result(self, value: object) -> str:
+        """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
+        text = to_json(value, "result", MAX_VALUE_BYTES)
+        require_unmasked(value, text, "result")
+        return text
 
 
 def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:

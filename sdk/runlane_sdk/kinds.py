@@ -1,5 +1,6 @@
 """The definitions of kinds of work item: each kind's payload type, class (lane), priority and limits."""
 
+import json
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from enum import StrEnum
@@ -8,6 +9,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.round_trip import as_stored, require_unchanged
 
 DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
@@ -116,7 +118,11 @@ class WorkKind(Generic[PayloadT_co]):
             ) from None
 
     def dump(self, payload: Payload) -> dict[str, Any]:
-        """Convert a work item's payload to JSON values, leaving out fields that were not set explicitly."""
+        """Convert a work item's payload to JSON values, leaving out fields that were left at their default.
+
+        Raises:
+            InvalidInput: The handler would not receive an equal payload (`work.payload`).
+        """
         # Defaults are left out so that changing one cannot make the API reject a repeated request, which must
         # have the same JSON as the first request with its idempotency key.
         if type(payload) is not self.payload:
@@ -125,6 +131,25 @@ class WorkKind(Generic[PayloadT_co]):
                 f"not a {type(payload).__name__}."
             )
             raise InvalidInput(detail, code="work.payload")
-        return payload.model_dump(
-            mode="json", by_alias=True, round_trip=True, include=payload.model_fields_set
-        )
+        included = payload.model_fields_set | _find_generated_fields(payload)
+        try:
+            values = payload.model_dump(mode="json", by_alias=True, round_trip=True, include=included)
+            text = as_stored(json.dumps(values, allow_nan=False))
+        except ValueError as error:
+            raise InvalidInput(
+                f"The payload cannot be converted to JSON: {error}", code="work.payload"
+            ) from None
+        require_unchanged(payload, self.parse(text), "payload")
+        return values
+
+
+def _find_generated_fields(payload: Payload) -> set[str]:
+    """Return the unset fields whose default factory, such as `uuid4`, gives the handler another value."""
+    return {
+        name
+        for name, field in type(payload).model_fields.items()
+        if field.default_factory
+        and name not in payload.model_fields_set
+        and getattr(payload, name)
+        != field.get_default(call_default_factory=True, validated_data=vars(payload))
+    }

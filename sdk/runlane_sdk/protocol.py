@@ -39,13 +39,12 @@ from runlane_sdk.effects import (
     MAX_WRITES,
     AttemptEffects,
     FollowUp,
-    to_json,
 )
 from runlane_sdk.errors import PermanentError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import PRIORITIES, KindSpec, Payload
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
 LENGTH_PREFIX: Final = struct.Struct(">I")
@@ -184,7 +183,7 @@ class FollowUpSpec(Payload):
     """
 
     kind: str
-    priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])]
+    priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])] | None  # None for the kind's.
     payload: JsonText
     key: Text | None
     source: Text | None
@@ -259,10 +258,10 @@ def build_log_record(level: int, logger: str, message: str) -> LogRecord:
     return LogRecord(level=level, logger=_storable(logger), message=_truncate_message(_storable(message)))
 
 
-def build_success(result: object, effects: AttemptEffects) -> SuccessMessage:
-    """Build the message for a successful attempt, or raise `InvalidInput` if its result cannot be stored."""
+def build_success(result: str, effects: AttemptEffects) -> SuccessMessage:
+    """Build the message for a successful attempt. `result` is JSON text."""
     return SuccessMessage(
-        result=to_json(result, "result", MAX_VALUE_BYTES),
+        result=result,
         follow_ups=tuple(map(build_follow_up, effects.follow_ups)),
         writes=tuple(WriteSpec(name=name, args=args) for name, args in effects.writes),
         events=tuple(EventSpec(name=name, data=data) for name, data in effects.events),

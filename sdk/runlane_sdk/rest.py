@@ -29,6 +29,12 @@ _PAGE_SIZE: Final = 200
 _DEFAULT_NAMESPACE: Final = "default"
 PROFILE_FILE: Final = "cli.json"
 DEFAULT_STATE_DIR: Final = ".runlane"
+HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
+"""Set in handler processes and inherited by their subprocesses."""
+NO_TASK_CREDENTIALS: Final = (
+    "A task does not use RUNLANE_API_KEY or a saved profile, which may belong to another workspace. It can "
+    "enqueue and read work items without a key. For other requests, use Client(api_url, api_key)."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +58,22 @@ class RestClient:
     """
 
     def __init__(self, api_url: str, api_key: str) -> None:
+        self._api_url = api_url
+        self._api_key = api_key
+        # By process id: a fork that used its parent's connections would read other processes' responses.
+        self._clients: dict[int, httpx2.Client] = {}
+
+    @property
+    def _client(self) -> "httpx2.Client":
+        return self._clients.get(os.getpid()) or self._clients.setdefault(os.getpid(), self._open_client())
+
+    def _open_client(self) -> "httpx2.Client":
         import httpx2
 
-        is_local = urlsplit(api_url).hostname in {"127.0.0.1", "localhost", "::1"}
-        self._client = httpx2.Client(
-            base_url=api_url,
-            headers={"Authorization": f"Bearer {api_key}"},
+        is_local = urlsplit(self._api_url).hostname in {"127.0.0.1", "localhost", "::1"}
+        return httpx2.Client(
+            base_url=self._api_url,
+            headers={"Authorization": f"Bearer {self._api_key}"},
             timeout=httpx2.Timeout(30.0, connect=5.0),
             trust_env=not is_local,  # Bypass configured proxies for loopback.
             verify=ssl_context() or True,
@@ -70,7 +86,8 @@ class RestClient:
         self.close()
 
     def close(self) -> None:
-        self._client.close()
+        if client := self._clients.get(os.getpid()):
+            client.close()
 
     def get(self, path: str, query: Query | None = None) -> Json:
         """Fetch one resource or one page."""
@@ -212,8 +229,10 @@ def load_profile() -> ClientProfile:
     RUNLANE_PROFILE, and otherwise from the profile file in the state directory.
 
     Raises:
-        NotConfigured: No readable profile exists.
+        NotConfigured: No readable profile exists, or this process belongs to a task.
     """
+    if HANDLER_MARKER_ENV in os.environ:
+        raise NotConfigured(NO_TASK_CREDENTIALS)
     url, key = os.environ.get("RUNLANE_API_URL", ""), os.environ.get("RUNLANE_API_KEY", "")
     if url and key:
         return ClientProfile(

@@ -18,13 +18,14 @@ from typing import (
     overload,
 )
 
-from pydantic import Field, ValidationError, create_model
+from pydantic import Field, PydanticUserError, ValidationError, create_model
 
 from runlane_sdk.client import Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+from runlane_sdk.round_trip import as_stored, require_unchanged
 
 P = ParamSpec("P")
 ReturnT_co = TypeVar("ReturnT_co", covariant=True)
@@ -84,10 +85,12 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
     @overload
     def enqueue(self: "Task[P, T]", /, *args: P.args, **kwargs: P.kwargs) -> ItemHandle[T]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> ItemHandle[Any]:
-        """Enqueue a call of this task through the API, and return a handle to its result.
+        """Enqueue a call of this task, and return a handle to its result.
+
+        Inside a task, the item is created in that task's workspace; see `Client`.
 
         Raises:
-            InvalidInput: An argument does not match its annotation (`work.payload`).
+            InvalidInput: An argument does not match its annotation or would arrive changed (`work.payload`).
             ApiError: The API is unreachable, or no worker has ever loaded this task (`kind.unknown`).
         """
         payload = self._payload(args, kwargs)
@@ -105,6 +108,16 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return current_context().follow_up(
             self.kind, self._payload(args, kwargs), after=after, options=FollowUpOptions(**options)
         )
+
+    def encode_result(self, value: object) -> str:
+        """Also refuse a value that `ItemHandle.result` would return changed."""
+        text = super().encode_result(value)
+        try:
+            received = self._result.decode(as_stored(text))
+        except (ValidationError, PydanticUserError):  # `ItemHandle.result` reports the wrong annotation.
+            return text
+        require_unchanged(value, received, "result")
+        return text
 
     def _payload(self, args: Sequence[object], kwargs: dict[str, Any]) -> Payload:
         try:

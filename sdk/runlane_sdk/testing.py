@@ -87,9 +87,7 @@ class InlineQueue:
         item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, kind.kind.parse(text), attempt=1)
         link, effects = _Link(self._functions), AttemptEffects()
         context = HandlerContext(item, link, effects)
-        with use_context(context):
-            value = kind.run(context)
-            success = build_success(self._wait(value) if inspect.isawaitable(value) else value, effects)
+        success = build_success(copy_context().run(self._run, kind, context), effects)
         self.attempts.append(
             RecordedAttempt(
                 item.id,
@@ -105,6 +103,11 @@ class InlineQueue:
             )
         )
         return ItemHandle(item.id, self)
+
+    def _run(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> str:
+        with use_context(context):
+            value = handler.run(context)
+            return handler.encode_result(self._wait(value) if inspect.isawaitable(value) else value)
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any:
         return {attempt.id: attempt.result for attempt in self.attempts}[item_id]

@@ -199,6 +199,7 @@ def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind])
         kind = require_kind(kinds, spec.kind)
         payload = validate_payload(kind, json.loads(spec.payload))
         fields = spec.model_dump(exclude={"delay_s", "payload"})
+        fields["priority"] = kind.priority if spec.priority is None else spec.priority
         items.append(
             NewItem(**fields, lane=kind.lane, payload=payload, delay=timedelta(seconds=spec.delay_s))
         )

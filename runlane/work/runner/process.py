@@ -14,7 +14,6 @@ from uuid import UUID, uuid4
 import orjson
 import structlog
 
-from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_group, kill_marked, python_argv
 from runlane.work.kinds import AnyKind, ProcessLimits
@@ -31,6 +30,7 @@ from runlane_sdk.protocol import (
     frame,
     parse_message,
 )
+from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.tls import CA_FILE_VARIABLE
 
 log = structlog.get_logger(__name__)
@@ -143,7 +143,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             for name, value in os.environ.items()
             if not name.startswith(_SETTINGS_PREFIX) or name == CA_FILE_VARIABLE
         }
-        env[names.HANDLER_MARKER_ENV] = child._marker
+        env[HANDLER_MARKER_ENV] = child._marker
         try:
             await child._spawn(program, config, env, lock_fd)
         except (OSError, RuntimeError) as error:  # Includes a lack of memory, processes or threads.
@@ -238,7 +238,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         # The following cleanup is needed only if the watchdog itself was killed or stopped.
         kill_group(self._transport.get_pid())
         with suppress(OSError):  # Reading /proc needs a file descriptor.
-            kill_marked(names.HANDLER_MARKER_ENV, self._marker)
+            kill_marked(HANDLER_MARKER_ENV, self._marker)
         await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
         code = self._transport.get_returncode()
         self._transport.close()

@@ -17,6 +17,7 @@ import time
 import traceback
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
@@ -24,7 +25,14 @@ from typing import Any, BinaryIO, Final
 
 from runlane_sdk.effects import AttemptEffects, Statement
 from runlane_sdk.errors import Error, PermanentError, TransientError
-from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, find_handlers, use_context
+from runlane_sdk.handlers import (
+    NO_WORKER,
+    CurrentItem,
+    HandlerContext,
+    WorkHandler,
+    find_handlers,
+    use_context,
+)
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
@@ -110,6 +118,7 @@ class Attempt:
         self._request = request
         self._channel = channel
         self._loop = loop
+        self._pid = os.getpid()
         self._lock = threading.Lock()
         self._task: asyncio.Future[Any] | None = None
         self._is_in_sync_code = False
@@ -126,6 +135,8 @@ class Attempt:
                 self._channel.send(message)
 
     def request(self, message: ExtendMessage | CallMessage) -> Future[Any]:
+        if self._has_ended or os.getpid() != self._pid:  # No reply would arrive.
+            raise PermanentError(NO_WORKER, code="work.no_worker")
         reply = self._replies[message.id] = Future()
         self.send(message)
         return reply
@@ -151,9 +162,10 @@ class Attempt:
         self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
 
     def run(self, handlers: dict[str, WorkHandler[Any]]) -> SuccessMessage | FailureMessage:
-        effects, pid, exit_code = AttemptEffects(), os.getpid(), 0
+        effects, exit_code = AttemptEffects(), 0
         try:
-            return build_success(self._call(handlers, effects), effects)
+            value = self._call(handlers, effects)
+            return build_success(handlers[self._request.kind].encode_result(value), effects)
         except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
             traceback.clear_frames(error.__traceback__)  # Frees memory for reporting a MemoryError.
             code = (error.code or 0) if isinstance(error, SystemExit) else 1
@@ -162,7 +174,7 @@ class Attempt:
             is_expected = was_cancelled or isinstance(error, Error)
             return build_failure(error, retire="" if is_expected else "unexpected error")
         finally:
-            if os.getpid() != pid:  # A fork of the handler must not report for the item.
+            if os.getpid() != self._pid:  # A fork of the handler must not report for the item.
                 os._exit(exit_code)
             with self._lock:
                 self._has_ended, self._task = True, None
@@ -339,7 +351,7 @@ def _run_batch(
     """
     for attempt in batch:
         started_at = time.monotonic()
-        result = attempt.run(handlers)
+        result = copy_context().run(attempt.run, handlers)  # The next item may be another workspace's.
         seconds = time.monotonic() - started_at
         result = result.model_copy(update={"retire": result.retire or baseline.restore(), "seconds": seconds})
         # After the result, the worker may already have issued the tickets of another batch.

@@ -1,5 +1,9 @@
 """The SDK's client against the real API."""
 
+import json
+import os
+import subprocess
+import sys
 from asyncio import to_thread
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -91,3 +95,41 @@ async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
     assert await to_thread(lambda: [each.name for each in client.runs(since=run.created_at)]) == ["ours"]
     assert await to_thread(lambda: list(client.findings(run=run.id, severity="high"))) == []
     assert Finding.model_fields.keys() <= schemas.Finding.model_fields.keys()
+
+
+FORKING_PRODUCER = """
+import json, multiprocessing, sys
+from runlane_sdk import Client, task
+
+@task
+def render_doc(doc_id: str) -> None: ...
+
+def enqueue(process):
+    barrier.wait()
+    return [(f"{process}-{n}", str(render_doc.enqueue(f"{process}-{n}").id)) for n in range(15)]
+
+if sys.argv[1] == "own":
+    render_doc = render_doc.using(Client())
+context = multiprocessing.get_context("fork")
+barrier = context.Barrier(4)
+handles = [("before", str(render_doc.enqueue("before").id))]
+with context.Pool(4) as pool:
+    handles += sum(pool.map(enqueue, range(4)), [])
+print(json.dumps(dict(handles, after=str(render_doc.enqueue("after").id))))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("which", ["default", "own"])
+async def test_forked_processes_get_the_handles_of_their_own_calls(
+    api: ApiHarness, caller: Caller, pool: Pool, which: str
+) -> None:
+    async with served(api.app) as url:
+        env = os.environ | {"RUNLANE_API_URL": url, "RUNLANE_API_KEY": caller.key}
+        output = await to_thread(
+            subprocess.check_output, [sys.executable, "-c", FORKING_PRODUCER, which], env=env
+        )
+
+    rows = await pool.fetch("SELECT payload ->> 'doc_id' AS doc, item_id::text FROM work_item_details")
+    assert len(rows) == 62
+    assert json.loads(output) == {row["doc"]: row["item_id"] for row in rows}

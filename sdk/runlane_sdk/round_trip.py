@@ -1,0 +1,128 @@
+"""Checks that a payload or result reaches its reader unchanged. Errors name types and paths, never values."""
+
+import json
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import fields, is_dataclass
+from datetime import datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final, Literal
+
+from pydantic import BaseModel, Secret, SecretBytes, SecretStr
+
+from runlane_sdk.errors import InvalidInput
+
+_SECRETS: Final = (Secret, SecretStr, SecretBytes)
+_MASK: Final = "*" * 10
+_MASKED: Final = "A secret would arrive masked. Pass a name by which the reader can look it up."
+
+
+def as_stored(text: str) -> str:
+    """Return JSON text as PostgreSQL's `jsonb` gives it back: keys reordered, large floats as integers."""
+    value = json.loads(
+        text,
+        object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)},
+        parse_float=_parse_float,
+    )
+    return json.dumps(value)
+
+
+def _parse_float(text: str) -> float:
+    # `jsonb` drops the exponent, and the server reads the digits as an integer if they fit in 64 bits.
+    return int(Decimal(text)) if "e+" in text and -(2**63) <= float(text) < 2**64 else float(text)
+
+
+def _key_order(key: str) -> tuple[int, str]:
+    return len(key.encode(errors="replace")), key
+
+
+def require_unchanged(sent: object, received: object, subject: Literal["payload", "result"]) -> None:
+    """Raise `InvalidInput` (`work.<subject>`) unless a value equals the one that was parsed from its JSON.
+
+    A result's tuples may become lists, so that `return a, b` does not fail a task that has done its work.
+    """
+    pending: list[tuple[str, Any, Any]] = [(subject, sent, received)]
+    seen = set()  # Private attributes can form cycles.
+    while pending:
+        path, before, after = pending.pop()
+        if before is after or (id(before), id(after)) in seen:
+            continue
+        seen.add((id(before), id(after)))
+        old, new = _members(before), _members(after)
+        if old is None or new is None:
+            if not _is_equal(before, after):
+                raise _changed(subject, path, _describe(before, after))
+            continue
+        is_listed = subject == "result" and (type(before), type(after)) == (tuple, list)
+        if not (
+            type(before) is type(after) or (type(after) is dict and isinstance(before, Mapping)) or is_listed
+        ):
+            raise _changed(subject, path, _describe(before, after))
+        if old.keys() != new.keys():
+            raise _changed(subject, path, "Its keys or length would change. Annotate keys that are not str.")
+        if isinstance(before, OrderedDict) and list(old) != list(new):
+            raise _changed(subject, path, "Its keys would be reordered. Pass a list of pairs.")
+        pending += [(f"{path}.{key}", value, new[key]) for key, value in old.items()]
+
+
+def require_unmasked(value: object, text: str, subject: str) -> None:
+    """Raise `InvalidInput` (`work.<subject>`) if the JSON `text` of an untyped value masks a secret in it."""
+    pending, seen = [(subject, value)] if _MASK in text else [], set()
+    while pending:
+        path, each = pending.pop()
+        if isinstance(each, _SECRETS):
+            raise _changed(subject, path, _MASKED)
+        if id(each) not in seen:
+            seen.add(id(each))
+            members = dict(enumerate(each)) if isinstance(each, set | frozenset) else _members(each) or {}
+            pending += [(f"{path}.{key}", member) for key, member in members.items()]
+
+
+def _members(value: Any) -> Mapping[Any, object] | None:
+    """Return a container's members by name or index. Its own `==` may ignore some of them."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple | deque):
+        return dict(enumerate(value))
+    if isinstance(value, BaseModel):
+        declared = {
+            each.alias or name: vars(value).get(name) for name, each in type(value).model_fields.items()
+        }
+        return declared | (value.model_extra or {}) | (value.__pydantic_private__ or {})
+    if is_dataclass(value):
+        return {each.name: getattr(value, each.name, None) for each in fields(value)}
+    return None
+
+
+def _is_equal(before: Any, after: Any) -> bool:
+    if isinstance(before, datetime) and isinstance(after, datetime):
+        return before.isoformat() == after.isoformat()  # `==` is False in an hour that a time zone repeats.
+    if isinstance(before, Iterator):  # Encoding has consumed it.
+        return True
+    if (
+        type(before) is type(after)
+        and before.__eq__(after) is NotImplemented
+        and not isinstance(before, Enum)
+    ):
+        return True  # A class with its own serializer and no `==` cannot be checked.
+    is_equal = before == after
+    return bool(
+        is_equal.all(axis=None) if hasattr(is_equal, "all") else is_equal
+    )  # Arrays compare by element.
+
+
+def _describe(before: object, after: object) -> str:
+    if isinstance(before, _SECRETS):
+        return _MASKED
+    if type(before) is type(after):
+        return "Its value would change. Check its aliases, serializers, validators and `exclude`."
+    return (
+        f"Its type would change from {type(before).__name__} to {type(after).__name__}. "
+        "Annotate its exact type, or convert it first."
+    )
+
+
+def _changed(subject: str, path: str, problem: str) -> InvalidInput:
+    detail = f"The {subject} would change when it is stored as JSON."
+    return InvalidInput(detail, code=f"work.{subject}", fields={path[:200]: problem})
