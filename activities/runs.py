@@ -21,7 +21,7 @@ from runlane.events import scrub_text
 from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult
-from runlane.registry.lifecycle.states import RunVerb
+from runlane.registry.lifecycle.states import Priority, RunVerb
 from runlane.registry.lifecycle.step_graph import Step, start_to_close
 from runlane.registry.runs import cancel, shards
 from runlane.registry.runs import service as run_service
@@ -256,7 +256,8 @@ class RunActivities:
             step_id=batch.step_id,
             tool_id=batch.tool_id,
             task_queue=batch.task_queue,
-            priority=batch.priority,
+            # Temporal compares priorities before fairness keys, so one workspace could starve the others.
+            priority=Priority.NORMAL.rank if batch.is_shared else batch.priority,
             size=batch.size,
             start_to_close_s=timeout.total_seconds(),
             heartbeat_s=self._heartbeat_s,

@@ -72,6 +72,7 @@ limit_waiters = table(
     required("priority", sa.SmallInteger),
     required("since", Timestamp, default=NOW),
     nullable("nudged_at", Timestamp),
+    required("fairness_key", sa.Uuid),  # The workspace id. All workspaces share a platform limit's waiters.
     sa.PrimaryKeyConstraint("limit_id", "workflow_id"),
 )
 

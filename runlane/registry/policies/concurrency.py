@@ -131,25 +131,37 @@ DELETE FROM limit_waiters
 WHERE limit_id = ANY($1::uuid[]) AND nudged_at < clock_timestamp() - make_interval(secs => {_NUDGE_TIMEOUT_S})
 """
 
-_FIRST_WAITERS = """
-SELECT DISTINCT ON (limit_id) workflow_id FROM limit_waiters ORDER BY limit_id, priority, since
+# Waiters are served by longest wait, but never before a higher priority of their own workspace. The order is
+# the same for all limits, so that waiters cannot wait for each other in a cycle.
+_TURN = "max(since) OVER (PARTITION BY fairness_key ORDER BY priority, since)"
+
+_FIRST_WAITERS = f"""
+SELECT DISTINCT ON (limit_id) workflow_id FROM limit_waiters ORDER BY limit_id, {_TURN}, priority, since
 """
 
-_FIRST_WAITERS_IF_CLOSED = """
+_FIRST_WAITERS_IF_CLOSED = f"""
 SELECT DISTINCT ON (limit_id) workflow_id FROM limit_waiters
 WHERE EXISTS (SELECT FROM dispatches d JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
               WHERE d.id = ANY($1::uuid[]) AND s.closed_at IS NOT NULL)
-ORDER BY limit_id, priority, since
+ORDER BY limit_id, {_TURN}, priority, since
 """
 
-_WAITERS_AHEAD = """
-SELECT o.workflow_id, min(o.priority) AS priority
-FROM limit_waiters o
-LEFT JOIN limit_waiters mine ON mine.limit_id = o.limit_id AND mine.workflow_id = $2
-WHERE o.limit_id = ANY($1::uuid[]) AND o.workflow_id <> $2
-  AND (o.priority, o.since) < ($3, coalesce(mine.since, 'infinity'))
+_WAITERS_AHEAD = f"""
+WITH waiters AS (
+  SELECT limit_id, workflow_id, priority, fairness_key, since FROM limit_waiters
+  WHERE NOT (limit_id = ANY($1::uuid[]) AND workflow_id = $2)
+  UNION ALL
+  SELECT l.id, $2, $3::smallint, $4::uuid, coalesce(w.since, 'infinity') FROM unnest($1::uuid[]) AS l (id)
+  LEFT JOIN limit_waiters w ON w.limit_id = l.id AND w.workflow_id = $2
+), turns AS (
+  SELECT *, {_TURN} AS turn FROM waiters
+)
+SELECT o.workflow_id, bool_or(o.fairness_key = $4 AND o.priority < $3) AS outranks
+FROM turns mine JOIN turns o USING (limit_id)
+WHERE limit_id = ANY($1::uuid[]) AND mine.workflow_id = $2
+  AND (o.turn, o.priority, o.since) < (mine.turn, mine.priority, mine.since)
 GROUP BY o.workflow_id
-ORDER BY min(o.priority), min(o.since)
+ORDER BY min(o.turn), min(o.priority), min(o.since)
 """
 
 _MARK_NUDGED = """
@@ -158,8 +170,8 @@ WHERE limit_id = ANY($1::uuid[]) AND workflow_id = ANY($2::text[])
 """
 
 _ADD_WAITER = """
-INSERT INTO limit_waiters (limit_id, workflow_id, priority)
-SELECT l.id, $2, $3 FROM unnest($1::uuid[]) AS l (id)
+INSERT INTO limit_waiters (limit_id, workflow_id, priority, fairness_key)
+SELECT l.id, $2, $3, $4 FROM unnest($1::uuid[]) AS l (id)
 ON CONFLICT (limit_id, workflow_id) DO UPDATE SET priority = excluded.priority, nudged_at = NULL
 """
 
@@ -182,8 +194,8 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
     """Return how many more jobs a run's workflow (`waiter`) may queue, and lock the job limits that apply.
 
     A job limit caps concurrent jobs or job starts per minute. Workflows that wait for the same limit are
-    served by priority, and then by longest wait. If capacity is free, the workflows ahead of `waiter` are
-    signaled to use it. A workflow that does not respond to the signal in time loses its place.
+    served by longest wait, and within a workspace first by priority. If capacity is free, the workflows ahead
+    of `waiter` are signaled to use it. One that does not respond in time loses its place.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -194,13 +206,13 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
         locked, await _load_usage(conn, locked), {row["id"]: row["jobs"] for row in unclaimed}
     )
     await conn.execute(_EXPIRE_WAITERS, ids)
-    ahead = await conn.fetch(_WAITERS_AHEAD, ids, waiter.workflow_id, waiter.priority)
+    ahead = await conn.fetch(_WAITERS_AHEAD, ids, waiter.workflow_id, waiter.priority, waiter.workspace_id)
     if not ahead or not capacity.jobs:
         return capacity
     nudged = [row["workflow_id"] for row in ahead[: capacity.jobs]]
     await conn.execute(_MARK_NUDGED, ids, nudged)
     await commands.nudge_nowait(conn, nudged)
-    is_outranked = any(row["priority"] < waiter.priority for row in ahead)
+    is_outranked = any(row["outranks"] for row in ahead)
     left = 0 if is_outranked else max(0, capacity.jobs - len(ahead))
     reason = capacity.reason or f"waiting behind {len(ahead)} runs for a job limit"
     return replace(capacity, jobs=left, reason=reason)
@@ -227,7 +239,9 @@ async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]
 
 async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
     """Add a workflow to a job limit's waiting list. If it is already waiting, it keeps its position."""
-    await conn.execute(_ADD_WAITER, list(capacity.limit_ids), waiter.workflow_id, waiter.priority)
+    await conn.execute(
+        _ADD_WAITER, list(capacity.limit_ids), waiter.workflow_id, waiter.priority, waiter.workspace_id
+    )
 
 
 async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:

@@ -8,11 +8,15 @@ import pytest
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.lifecycle.states import Priority
+from runlane.registry.policies import concurrency
 from runlane.settings import Settings
 from runlane.storage import Storage
+from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
-from tests.support.scanner.scan_host import FakeScanWorker, enroll
+from tests.support.registry.run_harness import RunHarness, graph
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll, serve
 
 pytestmark = pytest.mark.integration
 
@@ -93,3 +97,52 @@ async def test_opted_in_workspace_dispatches_to_shared_queue(
     queue = await pool.fetchval("SELECT task_queue FROM dispatches WHERE workspace_id = $1", one.workspace_id)
 
     assert queue == names.shared_scan_queue("probe")
+
+
+@pytest.mark.parametrize(("is_shared", "expected"), [(True, Priority.NORMAL), (False, Priority.CRITICAL)])
+async def test_temporal_gets_a_batchs_priority_only_on_the_workspaces_own_queue(
+    run_harness: RunHarness, is_shared: bool, expected: Priority
+) -> None:
+    pool = run_harness.pool
+    await pool.execute("UPDATE workspaces SET allow_shared = true")
+    host = await enroll(pool, run_harness.workspace_id, is_shared=is_shared)
+    run_id = await run_harness.begin(graph(a=[]))
+    for table in ("job_histories", "run_steps", "jobs"):
+        await pool.execute(f"UPDATE {table} SET priority = $1", Priority.CRITICAL.rank)  # noqa: S608
+    await run_harness.relay()
+    queue = (
+        names.shared_scan_queue("probe") if is_shared else names.scan_queue(run_harness.workspace_id, "probe")
+    )
+    async with serve(host, run_harness.temporal, lambda _step, _job: FakeResult(), queue=queue):
+        await run_harness.wait_for_result(run_id)
+
+    history = await run_harness.handle(run_id).fetch_history()
+    activities = [event.activity_task_scheduled_event_attributes for event in history.events]
+    assert {each.priority.priority_key for each in activities if each.task_queue.name == queue} == {
+        expected.rank + 1
+    }
+
+
+async def test_priority_overtakes_only_its_own_workspace_at_a_platform_limit(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    other = await insert_workspace(pool, "other")
+    await pool.execute("INSERT INTO limits (toolset, max_in_progress) VALUES ('probe', 1)")
+    own_low, other_low, critical = waiting = [
+        concurrency.LimitWaiter(names.run_workflow_id(uuid4()), workspace, "probe", priority.rank)
+        for workspace, priority in [
+            (workspace_id, Priority.LOW),
+            (other, Priority.LOW),
+            (workspace_id, Priority.CRITICAL),
+        ]
+    ]
+    async with pool.acquire() as conn, conn.transaction():
+        capacity = await concurrency.lock_dispatch_capacity(conn, critical)
+        for waiter in waiting:
+            await concurrency.add_waiter(conn, waiter, capacity)
+
+        for expected in (other_low, critical, own_low):
+            served = [each for each in waiting if (await concurrency.lock_dispatch_capacity(conn, each)).jobs]
+            assert served == [expected]
+            await concurrency.remove_waiter(conn, expected, capacity)
+            waiting.remove(expected)
