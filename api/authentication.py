@@ -130,7 +130,7 @@ async def _audit_session_cookie(request: Request, resources: Resources) -> None:
         value = f"Session cookie sent to {quote(request.scope['path'])[:200]}"
         async with resources.transaction(session.workspace_id) as conn:
             await sessions.record_member_action(
-                conn, session.member, AuditAction.MEMBER_REQUEST_REFUSED, value
+                conn, session.principal, AuditAction.MEMBER_REQUEST_REFUSED, value
             )
 
 

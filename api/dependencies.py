@@ -3,7 +3,7 @@
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Final
 from uuid import UUID
 
@@ -45,7 +45,7 @@ class Access:
     @property
     def actor(self) -> Actor:
         """The caller's identity, which is recorded in events to show who made a change."""
-        return Actor(str(self.principal.id), self.principal.actor_type, self.traceparent)
+        return replace(self.principal.actor, traceparent=self.traceparent)
 
     def audit_context(self, reason: str | None) -> AuditContext:
         return AuditContext(self.actor, self.principal.name, reason)
@@ -60,9 +60,7 @@ class PlatformAccess:
     workspace_id: None = None
 
     def audit_context(self, reason: str | None) -> AuditContext:
-        return AuditContext(
-            Actor(str(self.principal.id), self.principal.actor_type), self.principal.name, reason
-        )
+        return AuditContext(self.principal.actor, self.principal.name, reason)
 
 
 def get_traceparent(request: Request) -> str | None:

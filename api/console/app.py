@@ -169,7 +169,7 @@ async def _show_error(request: Request, error: Exception) -> Response:
 
 async def _audit_refusal(route: ConsoleRoute, context: Context, error: Refused) -> None:
     if isinstance(error, Forbidden) and context.request.method == "POST":
-        member, value = context.session.member, f"{route.label} ({error.code})"
+        member, value = context.session.principal, f"{route.label} ({error.code})"
         await sessions.record_member_action(
             context.access.conn, member, AuditAction.MEMBER_REQUEST_REFUSED, value
         )

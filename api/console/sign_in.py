@@ -19,7 +19,6 @@ from runlane.core.errors import NotFound, Refused, Unauthenticated, Unavailable
 from runlane.core.names import CONSOLE_PATH
 from runlane.workspaces import members, sessions
 from runlane.workspaces.api_keys import hash_secret
-from runlane.workspaces.members import MemberRow
 
 _CSRF_COOKIE: Final = "sign-in"
 _OIDC_COOKIE: Final = "oidc"
@@ -44,9 +43,7 @@ async def sign_in(request: Request) -> Response:
     try:
         security.require_same_origin(request)
         security.require_csrf_token(request, values.get("_csrf", ""), _CSRF_COOKIE)
-        async with resources.system_pool.acquire() as conn:
-            member = await sessions.redeem_link(conn, token, resources.pepper)
-        return await start_session(request, member, next_path, member.max_scopes)
+        return await start_session(request, token, next_path)
     except Refused as error:
         return _show_form(request, next_path, error.status, error=error.detail)
 
@@ -87,12 +84,11 @@ async def finish_oidc(request: Request) -> Response:
             links = {
                 name: await sessions.create_link(conn, member, "", resources.pepper, _OIDC_LIFETIME)
                 for name, member in found.items()
-                if len(found) > 1
             }
-        if links:
+        if len(links) > 1:
             response = _show_form(request, next_path, workspaces=links)
         else:
-            response = await start_session(request, found.popitem()[1], next_path)
+            response = await start_session(request, links.popitem()[1], next_path)
     except (Refused, Unavailable) as error:
         response = _show_form(request, next_path, error.status, error=error.detail)
     for name in (_OIDC_COOKIE, _RETURN_COOKIE):
@@ -134,10 +130,8 @@ def _derive_secrets(request: Request, seed: str) -> list[str]:
     return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
 
 
-async def start_session(
-    request: Request, member: MemberRow, next_path: str, max_scopes: list[str] | None = None
-) -> Response:
-    """Start a console session for an authenticated user, and return a redirect with the session cookie.
+async def start_session(request: Request, link: str, next_path: str) -> Response:
+    """Exchange a sign-in link, or its token, for a session, and return a redirect with the session cookie.
 
     Any previous session of this browser is replaced.
     """
@@ -145,7 +139,8 @@ async def start_session(
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     previous = await cookies.load_session(request)
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        token = await sessions.open_session(conn, member, lifetime, resources.pepper, max_scopes)
+        redeemed = await sessions.redeem_link(conn, link.rpartition("token=")[2], resources.pepper)
+        token = await sessions.open_session(conn, redeemed, lifetime, resources.pepper)
         if previous:
             await sessions.close_session(conn, previous)
     response = redirect(security.safe_return_path(next_path))

@@ -1,4 +1,4 @@
-"""Routes for members, invitations and permission groups."""
+"""Routes for members, invitations, sessions and permission groups."""
 
 from dataclasses import asdict
 from datetime import timedelta
@@ -7,7 +7,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import Access, AppResources, WorkspaceAdmin
+from api.dependencies import Access, AppResources, Paging, WorkspaceAdmin
 from api.members.schemas import (
     Member,
     MemberGroup,
@@ -15,11 +15,12 @@ from api.members.schemas import (
     NewInvitation,
     NewPermissionGroup,
     PermissionGroup,
+    Session,
 )
 from api.problems import problems
 from api.resources import Resources
 from api.routers import create_router
-from api.schemas import Items, ReasonQuery, ReasonRequest, get_reason
+from api.schemas import Items, PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
@@ -28,6 +29,7 @@ from runlane.workspaces import members, sessions
 router = create_router("members")
 
 MemberId = Annotated[UUID, Path(description="The ID of a member or invitation.")]
+SessionId = Annotated[UUID, Path(description="The session's ID.")]
 GroupId = Annotated[UUID, Path(description="The permission group's ID.")]
 
 
@@ -74,7 +76,8 @@ async def create_sign_in_link(
 ) -> MemberLink:
     """Create a link that signs a member in to the web console, valid for one hour.
 
-    The caller must have every permission that the member has.
+    The caller must have every permission that the member has. The session ends with the caller's access, and
+    its actions are audited under both names.
     """
     member = await members.get_member(access.conn, access.workspace_id, member_id)
     access.principal.require_grantable(member.scopes)
@@ -92,10 +95,26 @@ async def create_sign_in_link(
 
 @router.delete("/members/{member_id}", responses=problems(NotFound, Conflict))
 async def remove_member(access: WorkspaceAdmin, member_id: MemberId, reason: ReasonQuery = None) -> Member:
-    """Remove a member and end their sessions, or cancel an invitation."""
+    """Remove a member with their sessions and the credentials that they issued, or cancel an invitation."""
     audit = access.audit_context(reason)
     row = await members.remove_member(access.conn, access.workspace_id, member_id, access.principal, audit)
     return Member.model_validate(row)
+
+
+@router.get("/sessions")
+async def list_sessions(access: WorkspaceAdmin, resources: AppResources, query: Paging) -> PageOf[Session]:
+    """List the members' open console sessions. Sort by `created_at`."""
+    idle_timeout = timedelta(minutes=resources.settings.session_idle_minutes)
+    page = await sessions.list_sessions(access.conn, access.workspace_id, idle_timeout, query.page)
+    return PageOf[Session].model_validate(page)
+
+
+@router.delete("/sessions/{session_id}", responses=problems(NotFound))
+async def end_session(access: WorkspaceAdmin, session_id: SessionId, reason: ReasonQuery = None) -> Session:
+    """End a console session. The caller must have every permission that its member has."""
+    audit = access.audit_context(reason)
+    row = await sessions.end_session(access.conn, access.workspace_id, session_id, access.principal, audit)
+    return Session.model_validate(row)
 
 
 @router.get("/permission-groups")
@@ -133,11 +152,11 @@ async def delete_permission_group(
 async def _with_link(
     access: Access, resources: Resources, member: members.MemberDetails, lifetime: timedelta
 ) -> MemberLink:
-    base_url, max_scopes = resources.settings.browser_url, access.principal.grantable_scopes
+    base_url = resources.settings.browser_url
     if resources.settings.oidc_issuer:  # A one-time link would bypass the provider.
         url = f"{base_url}{names.CONSOLE_PATH}/sign-in"
     else:
         url = await sessions.create_link(
-            access.conn, member, base_url, resources.pepper, lifetime, max_scopes
+            access.conn, member, base_url, resources.pepper, lifetime, access.principal
         )
     return MemberLink.model_validate(asdict(member) | {"url": url})

@@ -19,6 +19,7 @@ class Member(ResponseModel):
     group: str | None
     scopes: list[str]
     status: Literal["active", "invited", "expired"]
+    invited_by: list[str] = Field(description="The inviter, followed by those who issued their access.")
     invitation_expires_at: datetime | None
     signed_in_at: datetime | None
     created_at: datetime
@@ -28,6 +29,18 @@ class MemberLink(Member):
     """A member and the link with which they sign in."""
 
     url: str = Field(description="A one-time link that is shown only here, or the single sign-on page.")
+
+
+class Session(ResponseModel):
+    """A member's open session in the web console."""
+
+    id: UUID
+    member_id: UUID
+    member: str
+    issued_by: list[str] = Field(description="The link's creator, followed by those who issued their access.")
+    created_at: datetime
+    active_at: datetime = Field(description="The last request, accurate to a minute.")
+    expires_at: datetime
 
 
 class MemberGroup(ReasonRequest):

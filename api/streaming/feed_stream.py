@@ -5,26 +5,18 @@ A client that reconnects first receives the items that it missed, and then new o
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final
 
-import structlog
 from fastapi.sse import format_sse_event
 
 from api.resources import Resources
 from api.streaming.feed_hub import CHUNK_SIZE, CloseReason, FeedHub, FeedSubscriber
-from runlane.core.errors import Unavailable
-from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.notifications.feeds import FeedFilter, FeedItem
-from runlane.workspaces import api_keys
-from runlane.workspaces.api_keys import Principal
-
-log = structlog.get_logger(__name__)
 
 PING_INTERVAL_S: Final = 15.0
-KEY_CHECK_INTERVAL_S: Final = 5.0
-"""A stream outlives the revocation of its API key by at most this long."""
+IDLE_INTERVAL_S: Final = 5.0
+"""How often an idle stream yields, so that its API key is checked."""
 MAX_DURATION_S: Final = 3_600.0
 RETRY_MS: Final = 3_000
 """The reconnection delay sent to browsers."""
@@ -43,27 +35,12 @@ class FeedStream:
 
     resources: Resources
     hub: FeedHub
-    principal: Principal
     feed_filter: FeedFilter
     resume: int | None
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Yield the events or notifications for this client, encoded as server-sent events.
-
-        A database outage ends the stream. The client misses nothing if it reconnects with the last id that it
-        received.
-        """
-        try:
-            async with aclosing(self._events()) as events:
-                async for chunk in events:
-                    yield chunk
-        except (Unavailable, *DRIVER_ERRORS) as error:
-            if not isinstance(error, Unavailable) and not is_unavailable(error):
-                raise
-            log.info("stream_interrupted", feed=self.hub.feed.name)
-
-    async def _events(self) -> AsyncGenerator[bytes, None]:
+        """Yield the events or notifications for this client, encoded as server-sent events."""
         ends_at = self.loop.time() + MAX_DURATION_S
         async with self.hub.subscribe(self.feed_filter, self.resume) as subscriber:
             yield format_sse_event(retry=RETRY_MS)
@@ -91,18 +68,11 @@ class FeedStream:
         yield format_sse_event(id=str(until))
 
     async def _stream_live(self, subscriber: FeedSubscriber, ends_at: float) -> AsyncIterator[bytes]:
-        key_checked_at = self.loop.time()
-        sent_at = key_checked_at
-        while (now := self.loop.time()) < ends_at:
-            if now - key_checked_at >= KEY_CHECK_INTERVAL_S:
-                if not await self._is_key_active():
-                    return
-                key_checked_at = now
-            items, close_reason = await self._next_batch(
-                subscriber, min(PING_INTERVAL_S, KEY_CHECK_INTERVAL_S)
-            )
+        sent_at = self.loop.time()
+        while self.loop.time() < ends_at:
+            items, close_reason = await self._next_batch(subscriber, min(PING_INTERVAL_S, IDLE_INTERVAL_S))
+            yield b"".join(self._encode(item) for item in items)
             if items:
-                yield b"".join(self._encode(item) for item in items)
                 sent_at = self.loop.time()
             if close_reason is CloseReason.RESYNC:
                 yield resync_event(self.hub.position)
@@ -128,10 +98,6 @@ class FeedStream:
                 return items, None
             item = subscriber.items.get_nowait()
         return items, item
-
-    async def _is_key_active(self) -> bool:
-        async with self.resources.system_pool.acquire() as conn:
-            return await api_keys.is_key_active(conn, self.principal.id)
 
     def _encode(self, item: FeedItem) -> bytes:
         return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())

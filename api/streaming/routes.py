@@ -1,12 +1,14 @@
 """Routes that stream events, notifications and job output."""
 
+from functools import partial
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Header, Path, Query
+from fastapi import Header, Path, Query, Request
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
+from api.authentication import get_principal
 from api.dependencies import AppResources, JobReaderAccess, caller_with, require_workspace
 from api.problems import Responses, problems
 from api.resources import Resources
@@ -18,7 +20,7 @@ from api.streaming.tail_stream import TailStream, encode_event
 from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.events import Severity
 from runlane.notifications.feeds import FeedFilter
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Principal, Scope, is_key_active
 
 router = create_router()
 
@@ -101,8 +103,15 @@ def _stream(
     principal: Principal, resources: Resources, hub: FeedHub, feed_filter: FeedFilter, resume: int | None
 ) -> StreamingResponse:
     hub.check_capacity(feed_filter)
-    stream = FeedStream(resources, hub, principal, feed_filter, resume)
-    return EventStreamResponse(stream.events(), on_timeout=resync_event())
+    stream = FeedStream(resources, hub, feed_filter, resume)
+    return EventStreamResponse(
+        stream.events(), partial(_is_key_active, resources, principal), on_timeout=resync_event()
+    )
+
+
+async def _is_key_active(resources: Resources, principal: Principal) -> bool:
+    async with resources.system_pool.acquire() as conn:
+        return await is_key_active(conn, principal.id)
 
 
 def _parse_position(header: str | None, query: FeedQuery) -> int | None:
@@ -125,7 +134,7 @@ JobId = Annotated[UUID, Path(description="The job id.")]
     response_class=StreamingResponse,
     responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
-async def tail_job(reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
+async def tail_job(request: Request, reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
     """Stream a job's live output as server-sent events.
 
     A `state` event reports the job's status, a `line` event carries one line of output, and `end` comes last.
@@ -135,4 +144,7 @@ async def tail_job(reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
     stream = TailStream(reader, job_id)
     await stream.fetch_job()
     reader.resources.tails.check_capacity(reader.workspace_id)
-    return EventStreamResponse(stream.events(), on_timeout=encode_event("end", {"status": None}))
+    is_authorized = partial(_is_key_active, reader.resources, get_principal(request))
+    return EventStreamResponse(
+        stream.events(), is_authorized, on_timeout=encode_event("end", {"status": None})
+    )

@@ -23,7 +23,7 @@ RENEW_INTERVAL_S: Final = 5.0
 FINAL_OUTPUT_WAIT_S: Final = 1.5
 """How long to wait for the remaining output of a finished job."""
 MAX_DURATION_S: Final = 3_600.0
-"""Lifetime of a stream. The client then reconnects, which checks its API key again."""
+"""Lifetime of a stream. The client then reconnects."""
 
 
 @dataclass(slots=True)

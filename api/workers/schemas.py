@@ -15,6 +15,7 @@ class Worker(ResponseModel):
     name: str
     status: str
     network_id: UUID | None = Field(description="The internal network that the worker is bound to.")
+    key_id: UUID | None = Field(description="The enrollment key. Revoking it also revokes the worker.")
     drained_at: datetime | None = Field(description="When an operator drained the worker.")
     toolsets: list[str]
     slots: dict[str, int]

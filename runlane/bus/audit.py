@@ -76,6 +76,7 @@ class AuditAction(StrEnum):
     SECRET = "secret.set"  # noqa: S105  # not a credential
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
+    SESSION_END = "session.end"
     TARGET_NETWORK = "target.network"
     TARGETS_TAG = "targets.tag"
     WORK_CANCEL = "work.cancel"

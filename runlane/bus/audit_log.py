@@ -37,6 +37,7 @@ class AuditEventRow:
     data: dict[str, object]
     occurred_at: datetime
     recorded_at: datetime
+    actor_issuers: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,13 +90,14 @@ def build_archive(rows: Sequence[AuditEventRow]) -> AuditArchive:
 
 _APPEND: Final = """
 INSERT INTO audit_events
-  (workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity, data, occurred_at)
+  (workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity, data, occurred_at,
+   actor_issuers)
 SELECT e.workspace_id, e.event_id, e.bus_seq, e.type, e.subject, e.actor_id, e.actor_type, e.outcome,
-       e.severity, e.data::jsonb, e.occurred_at
+       e.severity, e.data::jsonb, e.occurred_at, e.actor_issuers
 FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[], $7::text[], $8::text[],
-            $9::text[], $10::text[], $11::timestamptz[])
+            $9::text[], $10::text[], $11::timestamptz[], $12::text[])
   AS e (workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity, data,
-        occurred_at)
+        occurred_at, actor_issuers)
 ORDER BY e.bus_seq
 ON CONFLICT (event_id) DO NOTHING
 """
@@ -124,6 +126,7 @@ async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
         [_severity(event).value for event in events],
         data,
         [event.time for event in events],
+        [e.attributes.get("actorissuers") for e in envelopes],
     )
 
 

@@ -46,7 +46,8 @@ SELECT * FROM (
    ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $7)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
-     jsonb_strip_nulls(jsonb_build_object('actorid', actor_id, 'actortype', actor_type, 'outcome', outcome)),
+     jsonb_strip_nulls(jsonb_build_object(
+       'actorid', actor_id, 'actortype', actor_type, 'actorissuers', actor_issuers, 'outcome', outcome)),
      data, 'audit'
    FROM audit_events
    WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}

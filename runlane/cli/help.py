@@ -16,7 +16,16 @@ SECTIONS: Final = {
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
     "Known vulnerabilities": ("knowledge", "exposure"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
-    "Administration": ("workspace", "member", "permission-group", "key", "migrate", "sweep", "docs"),
+    "Administration": (
+        "workspace",
+        "member",
+        "session",
+        "permission-group",
+        "key",
+        "migrate",
+        "sweep",
+        "docs",
+    ),
     "Server processes": ("api", "gateway", "lanes", "worker"),
 }
 
@@ -74,6 +83,7 @@ lanes
 limit set --toolset probe --in-progress 20
 member invite ana@example.test --group analysts
 member update ana@example.test --group admins
+session list
 permission-group save triage --scope inventory:read --scope inventory:write
 migrate --check
 network create office 10.1.0.0/16

@@ -42,12 +42,14 @@ class Actor:
     """The user, API key or other party that caused an event.
 
     `type` is the kind of actor, such as `api_key`. `traceparent` is the W3C trace context of the actor's
-    request.
+    request. `issuers` has the ids of the members and API keys that issued the actor's credential, separated
+    by spaces. Any of them could be using it.
     """
 
     id: str
     type: str
     traceparent: str | None = None
+    issuers: str = ""
 
 
 def envelope(
@@ -91,6 +93,8 @@ def envelope(
         attributes["hops"] = str(hops)
     if actor is not None:
         attributes |= {"actorid": scrub_text(actor.id), "actortype": actor.type}
+    if actor is not None and actor.issuers:
+        attributes["actorissuers"] = actor.issuers
     if actor is not None and actor.traceparent is not None:
         attributes["traceparent"] = actor.traceparent
     data = payload.model_dump(mode="json")

@@ -76,7 +76,10 @@ def _actor(envelope: Envelope) -> Scrubbed:
     actor_id, actor_type = envelope.attributes.get("actorid"), envelope.attributes.get("actortype")
     if actor_id is None and actor_type is None:
         return None
-    return {"id": actor_id, "type": actor_type}
+    actor: dict[str, Scrubbed] = {"id": actor_id, "type": actor_type}
+    if issuers := envelope.attributes.get("actorissuers"):
+        actor["issuers"] = [*issuers.split()]
+    return actor
 
 
 def _omit_largest(sections: dict[str, dict[str, Scrubbed]]) -> list[str]:

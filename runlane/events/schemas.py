@@ -37,11 +37,14 @@ ATTRIBUTES: Final[dict[str, Document]] = {
     "hops": {**_TEXT, "description": "Length of the chain of triggered runs that led to this event."},
     "actorid": _TEXT,
     "actortype": _TEXT,
+    "actorissuers": _TEXT,
     "traceparent": {**_TEXT, "description": "W3C trace context of the originating request."},
 }
 """The CloudEvents context attributes. Each is stored as a text field of the stream entry."""
 
-OPTIONAL_ATTRIBUTES: Final = frozenset(("cause", "hops", "actorid", "actortype", "traceparent"))
+OPTIONAL_ATTRIBUTES: Final = frozenset(
+    ("cause", "hops", "actorid", "actortype", "actorissuers", "traceparent")
+)
 
 
 def event_schemas() -> str:

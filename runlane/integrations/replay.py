@@ -153,8 +153,8 @@ SELECT * FROM (
    ORDER BY o.batch_last_seq, o.bus_seq LIMIT $8)
   UNION ALL
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
-     jsonb_strip_nulls(
-       jsonb_build_object('actorid', o.actor_id, 'actortype', o.actor_type, 'outcome', o.outcome)),
+     jsonb_strip_nulls(jsonb_build_object('actorid', o.actor_id, 'actortype', o.actor_type,
+       'actorissuers', o.actor_issuers, 'outcome', o.outcome)),
      o.occurred_at
    FROM audit_events o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
    WHERE o.workspace_id = $1 AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)

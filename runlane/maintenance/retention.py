@@ -57,7 +57,8 @@ SELECT count(*) FROM gone
 
 _OLDEST_AUDIT_EVENTS: Final = """
 SELECT audit_id, workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity,
-       data, occurred_at, recorded_at, recorded_at < clock_timestamp() - make_interval(days => $2) AS is_old
+       data, occurred_at, recorded_at, actor_issuers,
+       recorded_at < clock_timestamp() - make_interval(days => $2) AS is_old
 FROM audit_events ORDER BY audit_id LIMIT $1
 """
 

@@ -8,7 +8,7 @@ import hashlib
 import hmac
 import re
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -19,15 +19,25 @@ from sqlalchemy import and_, bindparam, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.tables import api_keys, internal_networks, workspaces
+from runlane.db.tables import (
+    api_keys,
+    internal_networks,
+    members,
+    permission_groups,
+    sessions,
+    workers,
+    workspaces,
+)
 from runlane.events import EVENT_CATALOG, Actor, Leaf, envelope
 from runlane.events.leaf import PayloadT
 from runlane.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
+from runlane.workspaces.issuers import MAX_ISSUERS, MEMBER_QUOTA, end_sign_ins, revoke_workers, select_names
 
 _PREFIX_LENGTH: Final = 12
 _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"
@@ -104,6 +114,8 @@ class NewKey:
     scopes: Collection[str]
     expires_at: datetime | None = None
     network_id: UUID | None = None
+    issuers: Sequence[UUID] = ()
+    """The result of `lock_issuer`, or empty if the operator creates the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +138,7 @@ class ApiKeyRow:
     expires_at: datetime | None
     last_used_at: datetime | None
     network: str | None
+    issued_by: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +152,13 @@ class Principal:
     network_id: UUID | None = None
     """The network that workers enrolled with this key are bound to."""
     actor_type: Literal["api_key", "member"] = "api_key"
+    issuers: tuple[UUID, ...] = ()
+    """The members and keys that issued this key or session; see `runlane.workspaces.issuers`."""
+    session_id: UUID | None = None
+
+    @property
+    def actor(self) -> Actor:
+        return Actor(str(self.id), self.actor_type, issuers=" ".join(map(str, self.issuers)))
 
     @property
     def inbox(self) -> str:
@@ -254,7 +274,7 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     match = _KEY_FORMAT.match(presented)
     row = match and await conn.fetchrow(
         """
-        SELECT k.id, k.workspace_id, k.network_id, k.name, k.scopes, k.digest,
+        SELECT k.id, k.workspace_id, k.network_id, k.name, k.scopes, k.digest, k.issuers,
                k.last_used_at IS NULL OR k.last_used_at < clock_timestamp() - interval '1 minute' AS is_stale
         FROM api_keys k LEFT JOIN workspaces w ON w.id = k.workspace_id
         WHERE k.prefix = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
@@ -275,7 +295,14 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
             update(api_keys).where(api_keys.c.id.in_(unlocked)).values(last_used_at=query.clock_timestamp())
         )
         await query.execute(conn, record_use)
-    return Principal(row["id"], row["workspace_id"], row["name"], frozenset(row["scopes"]), row["network_id"])
+    return Principal(
+        row["id"],
+        row["workspace_id"],
+        row["name"],
+        frozenset(row["scopes"]),
+        row["network_id"],
+        issuers=tuple(row["issuers"]),
+    )
 
 
 async def is_key_active(conn: Connection, key_id: UUID) -> bool:
@@ -283,14 +310,56 @@ async def is_key_active(conn: Connection, key_id: UUID) -> bool:
     return await query.fetch_value(conn, _ACTIVE_KEY_BY_ID, key_id=key_id) is not None
 
 
+async def lock_caller(conn: Connection, caller: Principal) -> None:
+    """Keep the caller's permissions from being withdrawn until the transaction ends.
+
+    Raises:
+        Unauthenticated: `key.invalid`, if they have changed since the request was authenticated.
+    """
+    await MEMBER_QUOTA.lock(conn, caller.workspace_id)
+    if caller.session_id is None:
+        is_current = await is_key_active(conn, caller.id)
+    else:
+        is_current = await query.exists(
+            conn,
+            sessions.join(members).join(permission_groups),
+            sessions.c.workspace_id == caller.workspace_id,
+            sessions.c.id == caller.session_id,
+            permission_groups.c.scopes.contains(sorted(caller.scopes)),
+        )
+    if not is_current:
+        detail = "Your access was withdrawn during this request. Sign in again or use another API key."
+        raise Unauthenticated(detail, code="key.invalid")
+
+
+async def lock_issuer(conn: Connection, caller: Principal) -> list[UUID]:
+    """Call `lock_caller`, and return the issuers of a credential that the caller creates, nearest first.
+
+    Raises:
+        Conflict: `issuer.too_many`.
+    """
+    await lock_caller(conn, caller)
+    issuers = list(dict.fromkeys((caller.id, *caller.issuers)))
+    if len(issuers) > MAX_ISSUERS:
+        detail = (
+            f"Your access was passed on through {MAX_ISSUERS} members and API keys, which is the limit. "
+            "Use a link from `runlane sign-in` or a key from `runlane key create`."
+        )
+        raise Conflict(detail, code="issuer.too_many")
+    return issuers
+
+
 async def rotate_key(
-    conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes, actor: Actor | None = None
+    conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes, caller: Principal | None = None
 ) -> CreatedKey:
     """Replace an API key with a new one that has the same permissions and lifetime.
 
+    The new key is issued by `caller` (None for the operator), and takes over the old key's scan workers.
     The old key expires after `overlap_s` seconds. Not idempotent. Runs in the caller's transaction and raises
     `key.not_found` unless the key is active.
     """
+    workspace_id = await _lock_workspace_of(conn, key_id)
+    issuers, actor = (await lock_issuer(conn, caller), caller.actor) if caller else ([], None)
     now = query.clock_timestamp()
     lifetime = query.old(api_keys.c.expires_at) - api_keys.c.created_at
     statement = (
@@ -303,8 +372,10 @@ async def rotate_key(
     row = require_found(row, "key", key_id, "List active keys with `runlane key list`.")
     expires_at = None if row["lifetime"] is None else row["now"] + row["lifetime"]
     successor = await create_key(
-        conn, replace(query.to_row(row, NewKey), expires_at=expires_at), pepper, actor
+        conn, replace(query.to_row(row, NewKey), expires_at=expires_at, issuers=issuers), pepper, actor
     )
+    enrolled = update(workers).filter_by(workspace_id=workspace_id, key_id=key_id)
+    await query.execute(conn, enrolled.values(key_id=successor.key_id))
     payload = ApiKeyRotated(
         key_id=key_id,
         name=row["name"],
@@ -319,7 +390,10 @@ async def rotate_key(
 async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[ApiKeyRow]:
     """List active API keys, oldest first. Without `workspace_id`, list all, including platform-wide ones."""
     workspace = func.coalesce(workspaces.c.name, "(platform)")
-    columns = query.columns(api_keys, ApiKeyRow, workspace=workspace, network=internal_networks.c.name)
+    issued_by = select_names(api_keys.c.workspace_id, api_keys.c.issuers)
+    columns = query.columns(
+        api_keys, ApiKeyRow, issued_by=issued_by, workspace=workspace, network=internal_networks.c.name
+    )
     statement = (
         _ACTIVE_KEYS.outerjoin(internal_networks, internal_networks.c.id == api_keys.c.network_id)
         .with_only_columns(*columns)
@@ -331,13 +405,38 @@ async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[
 
 
 async def revoke_key(conn: Connection, key_id: UUID, actor: Actor | None = None) -> bool:
-    """Revoke a key in the caller's transaction. Return False if it is unknown or already revoked."""
-    revoke = update(api_keys).filter_by(id=key_id, revoked_at=None).values(revoked_at=query.clock_timestamp())
-    rows = await query.fetch_records(conn, revoke.returning(api_keys.c.workspace_id, api_keys.c.name))
-    for workspace_id, name in rows:
+    """Revoke a key and everything that it issued. Return False if it is unknown or already revoked."""
+    workspace_id = await _lock_workspace_of(conn, key_id)
+    return bool(await revoke_keys(conn, workspace_id, api_keys.c.id == key_id, AuditContext(actor)))
+
+
+async def revoke_keys(
+    conn: Connection, workspace_id: UUID | None, condition: query.Condition, audit: AuditContext
+) -> int:
+    """Revoke the keys that meet `condition`, and the keys, sign-ins and scan workers that they issued.
+
+    Expired keys are included, because their workers still run. Returns the number of revoked keys. The caller
+    must hold the lock of `MEMBER_QUOTA`.
+    """
+    unrevoked = and_(api_keys.c.workspace_id == workspace_id, api_keys.c.revoked_at.is_(None))
+    matched = await query.fetch_values(conn, select(api_keys.c.id).where(unrevoked, condition))
+    revoke = update(api_keys).where(unrevoked, or_(condition, api_keys.c.issuers.overlap(matched)))
+    revoke = revoke.values(revoked_at=query.clock_timestamp()).returning(api_keys.c.id, api_keys.c.name)
+    rows = await query.fetch_records(conn, revoke)
+    for key_id, name in rows:
         payload = ApiKeyRevoked(key_id=key_id, name=name)
-        await _emit(conn, EVENT_CATALOG.api_key.revoked, payload, workspace_id, key_id, actor)
-    return bool(rows)
+        await _emit(conn, EVENT_CATALOG.api_key.revoked, payload, workspace_id, key_id, audit.actor)
+    await end_sign_ins(conn, workspace_id, matched)
+    await revoke_workers(
+        conn, workspace_id, query.any_of(workers.c.key_id, [row["id"] for row in rows]), audit
+    )
+    return len(rows)
+
+
+async def _lock_workspace_of(conn: Connection, key_id: UUID) -> UUID | None:
+    owner: UUID | None = await query.fetch_value(conn, select(api_keys.c.workspace_id).filter_by(id=key_id))
+    await MEMBER_QUOTA.lock(conn, owner)
+    return owner
 
 
 async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:

@@ -22,6 +22,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import api_keys, audit_events, members
 from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads.administration import AuditExported
+from runlane.workspaces.issuers import select_names
 
 MAX_EXPORT_EVENTS: Final = 50_000
 _EXPORT_PAGE_SIZE: Final = 1_000
@@ -34,7 +35,8 @@ ExportFormat: TypeAlias = Literal["csv", "ndjson"]
 class AuditFilter:
     """Filters for searching the audit log. A field that is None matches every record.
 
-    `action` matches the start of a record's action or event type. `actor` is a member's or API key's name.
+    `action` matches the start of a record's action or event type. `actor` is a member's or API key's name,
+    and also matches the records of credentials that they issued.
     """
 
     action: str | None = None
@@ -56,6 +58,8 @@ class AuditRecord:
     actor: str | None
     actor_type: str | None
     actor_id: str | None
+    via: str | None
+    """The names of those who issued the actor's key or session, and could therefore have used it."""
     data: dict[str, object]
 
 
@@ -76,20 +80,27 @@ async def list_records(
     action = func.coalesce(events.data["action"].as_string(), events.type)
     name = select(actors.c.name).where(actors.c.id == events.actor_id).scalar_subquery()
     actor = func.coalesce(name, events.actor_id)
+    issuers = func.string_to_array(events.actor_issuers, " ")
+    via = func.nullif(func.array_to_string(select_names(events.workspace_id, issuers), ", "), "")
     conditions = [events.workspace_id == workspace_id]
     if filters.action is not None:
         conditions.append(
             or_(*(c.startswith(filters.action, autoescape=True) for c in (action, events.type)))
         )
     if filters.actor is not None:
-        conditions.append(events.actor_id.in_(select(actors.c.id).where(actors.c.name == filters.actor)))
+        named = select(actors.c.id).where(actors.c.name == filters.actor)
+        conditions.append(
+            events.actor_id.in_(named) | issuers.bool_op("&&")(func.array(named.scalar_subquery()))
+        )
     if filters.subject is not None:
         conditions.append(events.subject == filters.subject)
     if filters.since is not None:
         conditions.append(events.occurred_at >= filters.since)
     if filters.until is not None:
         conditions.append(events.occurred_at < filters.until)
-    columns = query.columns(audit_events, AuditRecord, sequence=events.bus_seq, action=action, actor=actor)
+    columns = query.columns(
+        audit_events, AuditRecord, sequence=events.bus_seq, action=action, actor=actor, via=via
+    )
     return await fetch_page(conn, select(*columns).where(*conditions), _ORDERS, page, AuditRecord)
 
 

@@ -23,15 +23,23 @@ from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import members, permission_groups, sessions, sign_in_links, workspaces
-from runlane.events import EVENT_CATALOG, Actor, Leaf, envelope
+from runlane.db.tables import api_keys, members, permission_groups, sessions, sign_in_links, workspaces
+from runlane.events import EVENT_CATALOG, Leaf, envelope
 from runlane.events.payloads.administration import MemberPayload, PermissionGroupPayload
-from runlane.workspaces.api_keys import ALL_SCOPES, Principal, Scope, check_scopes
+from runlane.workspaces.api_keys import (
+    ALL_SCOPES,
+    Principal,
+    Scope,
+    check_scopes,
+    lock_caller,
+    lock_issuer,
+    revoke_keys,
+)
+from runlane.workspaces.issuers import MEMBER_QUOTA, end_sign_ins, select_names
 
 MAX_SUBJECT_LENGTH: Final = 200
 OPERATORS: Final = "operators"
 INVITATION_LIFETIME: Final = timedelta(days=7)
-MEMBER_QUOTA: Final = Quota("member", members, 1_000)
 GROUP_QUOTA: Final = Quota("permission_group", permission_groups, 100)
 
 # Only ASCII, because lowercasing maps some other letters to ASCII ones.
@@ -83,6 +91,7 @@ class MemberDetails(MemberRow):
     group: str | None
     scopes: list[str]
     status: str
+    invited_by: list[str]
     invitation_expires_at: datetime | None
     signed_in_at: datetime | None
     created_at: datetime
@@ -102,6 +111,7 @@ _DETAILS: Final = (
             group=permission_groups.c.name,
             scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
             status=case((_HAS_JOINED, "active"), (_IS_INVITED, "invited"), else_="expired"),
+            invited_by=select_names(members.c.workspace_id, members.c.issuers),
         )
     )
     .outerjoin_from(members, permission_groups, permission_groups.c.id == members.c.permission_group_id)
@@ -156,7 +166,7 @@ async def save_group(
     names.validate_resource_name(name)
     _reject_built_in(name)
     key, granted = {"workspace_id": workspace_id, "name": name}, check_scopes(scopes, "permission_group")
-    async with _keep_an_administrator(conn, workspace_id):
+    async with _change_permissions(conn, workspace_id, caller, audit):
         previous = await query.fetch_value(conn, select(permission_groups.c.scopes).filter_by(**key))
         caller.require_grantable([*granted, *(previous or ())])
         await GROUP_QUOTA.reserve(
@@ -183,7 +193,7 @@ async def delete_group(
 
     Raises `permission_group.not_found`, `permission_group.built_in` or `permission_group.in_use`.
     """
-    await MEMBER_QUOTA.lock(conn, workspace_id)
+    await lock_caller(conn, caller)
     group = await get_group(conn, workspace_id, group_id)
     _reject_built_in(group.name)
     caller.require_grantable(group.scopes)
@@ -239,7 +249,8 @@ async def save_member(conn: Connection, workspace_id: UUID, subject: str, group:
     """
     subject = _normalize_subject(subject)
     previous = await _reserve_subject(conn, workspace_id, subject)
-    member = await _upsert(conn, workspace_id, subject, await find_group(conn, workspace_id, group), None)
+    async with _change_permissions(conn, workspace_id, None, AuditContext()):
+        member = await _upsert(conn, workspace_id, subject, await find_group(conn, workspace_id, group), None)
     if member != previous:
         await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, AuditContext())
     return member
@@ -255,14 +266,14 @@ async def invite_member(
         NotFound: `permission_group.not_found`.
         Conflict: `member.duplicate`, `member.too_many`.
     """
-    subject = _normalize_email(email)
+    subject, issuers = _normalize_email(email), await lock_issuer(conn, caller)
     previous = await _reserve_subject(conn, workspace_id, subject)
     if previous and previous.status == "active":
         detail = f"'{subject}' is already a member. Change their group or create a sign-in link instead."
         raise Conflict(detail, code="member.duplicate", fields={"email": detail})
     granted = await find_group(conn, workspace_id, group)
     caller.require_grantable([*granted.scopes, *(previous.scopes if previous else ())])
-    member = await _upsert(conn, workspace_id, subject, granted, INVITATION_LIFETIME)
+    member = await _upsert(conn, workspace_id, subject, granted, issuers)
     await close_all_sessions(conn, workspace_id, member.id)
     await _emit(conn, EVENT_CATALOG.member.invited, member, audit)
     return member
@@ -277,7 +288,7 @@ async def move_member(
         NotFound: `member.not_found`, `permission_group.not_found`.
         Conflict: `member.last_administrator` if no administrator would remain.
     """
-    async with _keep_an_administrator(conn, workspace_id):
+    async with _change_permissions(conn, workspace_id, caller, audit):
         previous = await get_member(conn, workspace_id, member_id)
         granted = await find_group(conn, workspace_id, group)
         caller.require_grantable([*previous.scopes, *granted.scopes])
@@ -291,7 +302,7 @@ async def move_member(
 async def remove_member(
     conn: Connection, workspace_id: UUID, member_id: UUID, caller: Principal, audit: AuditContext
 ) -> MemberDetails:
-    """Remove and sign out a member, or cancel an invitation.
+    """Remove and sign out a member and end the credentials that they issued, or cancel an invitation.
 
     The member's row is kept, so that the audit log can still show their name.
 
@@ -299,7 +310,7 @@ async def remove_member(
         NotFound: `member.not_found`.
         Conflict: `member.last_administrator` if no administrator would remain.
     """
-    async with _keep_an_administrator(conn, workspace_id):
+    async with _change_permissions(conn, workspace_id, caller, audit):
         member = await get_member(conn, workspace_id, member_id)
         caller.require_grantable(member.scopes)
         await _update(conn, member, removed_at=query.clock_timestamp(), oidc_issuer=None, oidc_subject=None)
@@ -317,7 +328,7 @@ async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UU
         await query.execute(conn, delete(table).filter_by(workspace_id=workspace_id, member_id=member_id))
 
 
-async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collection[str] | None) -> None:
+async def record_sign_in(conn: Connection, member: Principal, max_scopes: Collection[str] | None) -> None:
     """Record that a member signed in. For an invited person, this also accepts the invitation.
 
     If `max_scopes` is given, the sign-in is valid only if all the member's permissions are in that list.
@@ -333,10 +344,9 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
         raise Unauthenticated(
             "This link or invitation is no longer valid. Request a new one.", code="sign_in.invalid"
         )
-    await _update(conn, member, signed_in_at=query.clock_timestamp(), invitation_expires_at=None)
+    await _update(conn, current, signed_in_at=query.clock_timestamp(), invitation_expires_at=None)
     if current.status != "active":
-        audit = AuditContext(Actor(str(member.id), "member"))
-        await _emit(conn, EVENT_CATALOG.member.invitation.accepted, current, audit)
+        await _emit(conn, EVENT_CATALOG.member.invitation.accepted, current, AuditContext(member.actor))
 
 
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
@@ -367,22 +377,38 @@ async def bind_identity(conn: Connection, issuer: str, account: str, email: str)
 
 
 @asynccontextmanager
-async def _keep_an_administrator(conn: Connection, workspace_id: UUID) -> AsyncIterator[None]:
-    """Lock a workspace's members while the `with` block changes them.
+async def _change_permissions(
+    conn: Connection, workspace_id: UUID, caller: Principal | None, audit: AuditContext
+) -> AsyncIterator[None]:
+    """Lock a workspace's members while the `with` block changes them, then end what they may no longer issue.
 
-    Raises an error if the change leaves the workspace without an administrator.
+    Only the operator, whose `caller` is None, may leave the workspace without an administrator.
     """
-    await MEMBER_QUOTA.lock(conn, workspace_id)
-    is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
-    first = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin).limit(1)
-    before = await query.fetch_optional(conn, first, MemberDetails)
+    await (lock_caller(conn, caller) if caller else MEMBER_QUOTA.lock(conn, workspace_id))
+    before = await _fetch_grantable_scopes(conn, workspace_id)
     yield
-    if before and not await query.fetch_optional(conn, first, MemberDetails):
+    after = await _fetch_grantable_scopes(conn, workspace_id)
+    if caller and before and not after:
         detail = (
             "This change would leave the workspace without an administrator. First give another member the "
             f"permission '{Scope.WORKSPACE_ADMIN}'."
         )
         raise Conflict(detail, code="member.last_administrator")
+    for member_id, scopes in before.items():
+        if lost := sorted(scopes - after.get(member_id, set())):
+            await end_sign_ins(conn, workspace_id, [member_id])
+            issued = api_keys.c.issuers.contains([member_id])
+            await revoke_keys(conn, workspace_id, issued & api_keys.c.scopes.overlap(lost), audit)
+
+
+async def _fetch_grantable_scopes(conn: Connection, workspace_id: UUID) -> dict[UUID, set[str]]:
+    """Return the scopes that each administrator may grant, by member id. Other members cannot grant any."""
+    is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
+    statement = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin)
+    return {
+        row.id: set(Principal(row.id, workspace_id, row.subject, frozenset(row.scopes)).grantable_scopes)
+        for row in await query.fetch_all(conn, statement, MemberDetails)
+    }
 
 
 async def _reserve_subject(conn: Connection, workspace_id: UUID, subject: str) -> MemberDetails | None:
@@ -396,10 +422,18 @@ async def _upsert(
     workspace_id: UUID,
     subject: str,
     group: PermissionGroupRow,
-    invited_for: timedelta | None,
+    invited_by: list[UUID] | None,
 ) -> MemberDetails:
-    expires_at = query.clock_timestamp() + invited_for if invited_for else None
-    values = {"permission_group_id": group.id, "removed_at": None, "invitation_expires_at": expires_at}
+    values: dict[str, object] = {
+        "permission_group_id": group.id,
+        "removed_at": None,
+        "invitation_expires_at": None,
+    }
+    if invited_by:
+        values |= {
+            "issuers": invited_by,
+            "invitation_expires_at": query.clock_timestamp() + INVITATION_LIFETIME,
+        }
     statement = (
         insert(members)
         .values(workspace_id=workspace_id, subject=subject, **values)

@@ -1,22 +1,25 @@
 """Console sessions and one-time sign-in links. As with API keys, only an HMAC of each token is stored."""
 
 import secrets
-from dataclasses import dataclass
-from datetime import timedelta
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Table, delete, insert, select, update
+from sqlalchemy import Interval, Table, and_, bindparam, delete, exists, func, insert, select, true, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import members, sessions, sign_in_links
-from runlane.events import Actor
-from runlane.workspaces.api_keys import Principal, hash_secret
-from runlane.workspaces.members import MemberRow, record_sign_in
+from runlane.db.crud import require_found
+from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.tables import api_keys, members, permission_groups, sessions, sign_in_links, workspaces
+from runlane.workspaces.api_keys import Principal, hash_secret, lock_issuer
+from runlane.workspaces.issuers import MEMBER_QUOTA, select_names
+from runlane.workspaces.members import MemberRow, get_member, record_sign_in
 
 LINK_LIFETIME: Final = timedelta(hours=1)
 
@@ -32,36 +35,85 @@ class Session:
     subject: str
     group: str | None
     scopes: frozenset[str]
-
-    @property
-    def member(self) -> MemberRow:
-        return MemberRow(self.member_id, self.workspace_id, self.subject)
+    issuers: list[UUID]
 
     @property
     def principal(self) -> Principal:
-        return Principal(self.member_id, self.workspace_id, self.subject, self.scopes, actor_type="member")
+        return Principal(
+            self.member_id,
+            self.workspace_id,
+            self.subject,
+            self.scopes,
+            actor_type="member",
+            issuers=tuple(self.issuers),
+            session_id=self.id,
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class RedeemedLink(MemberRow):
-    """The member who has just used a one-time sign-in link.
+class SessionRow:
+    """An open session. `issued_by` names the creator of its sign-in link, followed by their own issuers."""
 
-    If `max_scopes` is set, the member's session works only while all their permissions are in that list.
+    id: UUID
+    member_id: UUID
+    member: str
+    issued_by: list[str]
+    created_at: datetime
+    active_at: datetime
+    expires_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class SignIn:
+    """Permission to sign in as a member, which passes from a link to its session.
+
+    If `max_scopes` is set, both work only while all the member's permissions are in that list.
     """
 
-    max_scopes: list[str] | None
+    workspace_id: UUID
+    member_id: UUID
+    max_scopes: list[str] | None = None
+    issuers: Sequence[UUID] = ()
 
 
-_FIND: Final = """
-SELECT s.id, s.workspace_id, w.name AS workspace, s.member_id, m.subject, g.name AS "group",
-       coalesce(g.scopes, '{}') AS scopes, s.active_at < clock_timestamp() - interval '1 minute' AS is_stale
-FROM sessions s
-JOIN members m ON m.id = s.member_id AND m.removed_at IS NULL
-JOIN workspaces w ON w.id = s.workspace_id AND w.deleted_at IS NULL
-LEFT JOIN permission_groups g ON g.id = m.permission_group_id
-WHERE s.digest = $1 AND s.expires_at > clock_timestamp() AND s.active_at > clock_timestamp() - $2::interval
-  AND coalesce(g.scopes <@ s.max_scopes, true)
-"""
+_NOW: Final = query.clock_timestamp()
+
+
+def _is_unexpired(table: Table) -> query.Condition:
+    """A link or session also expires with the API key that created the link."""
+    key_expired = exists().where(api_keys.c.id == table.c.issuers[1], api_keys.c.expires_at <= _NOW)
+    return and_(table.c.expires_at > _NOW, ~key_expired)
+
+
+_OPEN: Final = (
+    select(sessions.c.id)
+    .join_from(sessions, members)
+    .join(workspaces, workspaces.c.id == sessions.c.workspace_id)
+    .outerjoin(permission_groups, permission_groups.c.id == members.c.permission_group_id)
+    .where(members.c.removed_at.is_(None), workspaces.c.deleted_at.is_(None), _is_unexpired(sessions))
+    .where(func.coalesce(permission_groups.c.scopes.contained_by(sessions.c.max_scopes), true()))
+)
+_FIND: Final = _OPEN.with_only_columns(
+    *query.columns(
+        sessions,
+        Session,
+        workspace=workspaces.c.name,
+        subject=members.c.subject,
+        group=permission_groups.c.name,
+        scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+    ),
+    (sessions.c.active_at < _NOW - timedelta(minutes=1)).label("is_stale"),
+).where(
+    sessions.c.digest == bindparam("digest"), sessions.c.active_at > _NOW - bindparam("idle", type_=Interval)
+)
+_ROWS: Final = _OPEN.with_only_columns(
+    *query.columns(
+        sessions,
+        SessionRow,
+        member=members.c.subject,
+        issued_by=select_names(sessions.c.workspace_id, sessions.c.issuers),
+    )
+)
 
 
 async def create_link(
@@ -70,50 +122,43 @@ async def create_link(
     base_url: str,
     pepper: bytes,
     lifetime: timedelta = LINK_LIFETIME,
-    max_scopes: list[str] | None = None,
+    issuer: Principal | None = None,
 ) -> str:
     """Return a one-time URL under `base_url` that signs the member in. It expires after `lifetime`.
 
-    `max_scopes` keeps the link's creator from gaining permissions by signing in as the member. The link, and
-    any session started from it, works only while all the member's permissions are in that list.
+    The link and its session end with `issuer`. They also stop working if the member gains a permission that
+    `issuer` could not grant.
     """
-    token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
+    limits = (issuer.grantable_scopes, await lock_issuer(conn, issuer)) if issuer else (None, [])
+    sign_in = SignIn(member.workspace_id, member.id, *limits)
+    token = await _issue_token(conn, sign_in_links, sign_in, lifetime, pepper)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
-async def redeem_link(conn: Connection, token: str, pepper: bytes) -> RedeemedLink:
-    """Use up a one-time sign-in link and return its member, or raise `sign_in.invalid`.
+async def redeem_link(conn: Connection, token: str, pepper: bytes) -> SignIn:
+    """Use up a one-time sign-in link, or raise `sign_in.invalid`.
 
+    Open the session in the same transaction, so that removing the link's issuer finds one or the other.
     This needs the `runlane_system` database role.
     """
-    statement = delete(sign_in_links).where(
-        sign_in_links.c.digest == hash_secret(token, pepper),
-        sign_in_links.c.expires_at > query.clock_timestamp(),
-        members.c.id == sign_in_links.c.member_id,
-        members.c.removed_at.is_(None),
-    )
-    member = await query.fetch_optional(
-        conn,
-        statement.returning(*query.columns(members, RedeemedLink, max_scopes=sign_in_links.c.max_scopes)),
-        RedeemedLink,
-    )
-    if member is None:
-        detail = "This sign-in link is invalid, expired or already used. Request a new one."
-        raise Unauthenticated(detail, code="sign_in.invalid")
-    return member
+    matches = and_(sign_in_links.c.digest == hash_secret(token, pepper), _is_unexpired(sign_in_links))
+    if workspace_id := await query.fetch_value(conn, select(sign_in_links.c.workspace_id).where(matches)):
+        await MEMBER_QUOTA.lock(conn, workspace_id)
+        statement = delete(sign_in_links).where(matches).returning(*query.columns(sign_in_links, SignIn))
+        if sign_in := await query.fetch_optional(conn, statement, SignIn):
+            return sign_in
+    detail = "This sign-in link is invalid, expired or already used. Request a new one."
+    raise Unauthenticated(detail, code="sign_in.invalid")
 
 
-async def open_session(
-    conn: Connection,
-    member: MemberRow,
-    lifetime: timedelta,
-    pepper: bytes,
-    max_scopes: list[str] | None = None,
-) -> str:
+async def open_session(conn: Connection, sign_in: SignIn, lifetime: timedelta, pepper: bytes) -> str:
     """Start a session for an authenticated member, audit the sign-in and return the session's token."""
-    await record_sign_in(conn, member, max_scopes)
+    member = Principal(
+        sign_in.member_id, sign_in.workspace_id, "", frozenset(), None, "member", tuple(sign_in.issuers)
+    )
+    await record_sign_in(conn, member, sign_in.max_scopes)
     await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
-    return await _issue_token(conn, sessions, member, lifetime, pepper, max_scopes)
+    return await _issue_token(conn, sessions, sign_in, lifetime, pepper)
 
 
 async def find_session(
@@ -124,7 +169,7 @@ async def find_session(
     Set `is_activity` if the request counts as user activity; the idle timeout then restarts, at most once a
     minute. This needs the `runlane_system` database role.
     """
-    row = await conn.fetchrow(_FIND, hash_secret(token, pepper), idle_timeout)
+    row = await conn.fetchrow(*query.to_sql(_FIND, digest=hash_secret(token, pepper), idle=idle_timeout))
     if row is None:
         return None
     if is_activity and row["is_stale"]:
@@ -136,37 +181,65 @@ async def find_session(
     return query.to_row(row, Session)
 
 
+async def list_sessions(
+    conn: Connection,
+    workspace_id: UUID,
+    idle_timeout: timedelta,
+    page: PageRequest,
+    member_id: UUID | None = None,
+) -> Page[SessionRow]:
+    """List the open sessions of a workspace, or of one of its members, newest first."""
+    statement = _ROWS.where(
+        sessions.c.workspace_id == workspace_id, sessions.c.active_at > _NOW - idle_timeout
+    )
+    if member_id is not None:
+        statement = statement.where(sessions.c.member_id == member_id)
+    return await fetch_page(conn, statement, {"created_at": (sessions.c.id,)}, page, SessionRow)
+
+
+async def get_session(conn: Connection, workspace_id: UUID, session_id: UUID) -> SessionRow:
+    """Return a session, or raise `session.not_found`."""
+    statement = _ROWS.where(sessions.c.workspace_id == workspace_id, sessions.c.id == session_id)
+    row = await query.fetch_optional(conn, statement, SessionRow)
+    return require_found(row, "session", session_id, "List open sessions with `runlane session list`.")
+
+
+async def end_session(
+    conn: Connection, workspace_id: UUID, session_id: UUID, caller: Principal, audit: AuditContext
+) -> SessionRow:
+    """End a member's session and return it. Raises `session.not_found` or `scope.not_grantable`."""
+    row = await get_session(conn, workspace_id, session_id)
+    caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).scopes)
+    await MEMBER_QUOTA.lock(conn, workspace_id)
+    if await query.execute(conn, delete(sessions).filter_by(workspace_id=workspace_id, id=session_id)):
+        subject = names.member_subject(row.member_id)
+        entry = AuditEntry(AuditAction.SESSION_END, workspace_id, subject, str(session_id), value=row.member)
+        await record_audit(conn, audit, entry)
+    return row
+
+
 async def close_session(conn: Connection, session: Session) -> None:
     await query.execute(conn, delete(sessions).filter_by(workspace_id=session.workspace_id, id=session.id))
 
 
 async def record_member_action(
-    conn: Connection, member: MemberRow, action: AuditAction, value: str | None = None
+    conn: Connection, member: Principal, action: AuditAction, value: str | None = None
 ) -> None:
     """Write an audit log entry for something that a member did to their own account, such as signing in."""
     entry = AuditEntry(action, member.workspace_id, names.member_subject(member.id), None, value=value)
-    await record_audit(conn, AuditContext(Actor(str(member.id), "member"), member.subject), entry)
+    await record_audit(conn, AuditContext(member.actor), entry)
 
 
 async def _issue_token(
-    conn: Connection,
-    table: Table,
-    member: MemberRow,
-    lifetime: timedelta,
-    pepper: bytes,
-    max_scopes: list[str] | None,
+    conn: Connection, table: Table, sign_in: SignIn, lifetime: timedelta, pepper: bytes
 ) -> str:
     """Create a session or sign-in token for a member, store its hash in `table`, and return the token.
 
     The member's expired tokens are deleted at the same time, so the table needs no periodic cleanup.
     """
-    owner, now = {"workspace_id": member.workspace_id, "member_id": member.id}, query.clock_timestamp()
-    await query.execute(conn, delete(table).filter_by(**owner).where(table.c.expires_at < now))
+    own = delete(table).filter_by(workspace_id=sign_in.workspace_id, member_id=sign_in.member_id)
+    await query.execute(conn, own.where(table.c.expires_at < _NOW))
     token = secrets.token_urlsafe(32)
-    await query.execute(
-        conn,
-        insert(table).values(
-            **owner, digest=hash_secret(token, pepper), expires_at=now + lifetime, max_scopes=max_scopes
-        ),
-    )
+    values = asdict(sign_in) | {"digest": hash_secret(token, pepper), "expires_at": _NOW + lifetime}
+    await query.execute(conn, insert(table).values(values))
     return token

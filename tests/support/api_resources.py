@@ -9,6 +9,7 @@ from api.worker import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.factories import insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
@@ -119,6 +120,7 @@ async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str
     sent = await caller.http.post(f"/v1/integrations/{ids['integration_id']}/test")
     ids["import_id"] = (await caller.http.post("/v1/imports")).json()["run_id"]
     ids["delivery_id"] = sent.json()["id"]
+    ids["session_id"] = await insert_session(harness.pool, ids["member_id"])
     return ids | await _insert_internal_resources(harness, caller.workspace_id, run)
 
 

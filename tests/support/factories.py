@@ -81,3 +81,14 @@ async def add_jobs(pool: Pool, workspace_id: UUID, run_id: UUID, count: int) -> 
         run_id,
         count,
     )
+
+
+async def insert_session(pool: Pool, member_id: str) -> str:
+    """Give a member a console session that no browser holds, and return its id."""
+    session_id = await pool.fetchval(
+        """INSERT INTO sessions (workspace_id, member_id, digest, expires_at)
+           SELECT workspace_id, id, sha256(uuid_send(uuidv7())), now() + interval '1 hour' FROM members
+           WHERE id = $1 RETURNING id""",
+        member_id,
+    )
+    return str(session_id)

@@ -1,14 +1,17 @@
 """Console pages for the signed-in user's own permissions, color theme and sign-out."""
 
+from datetime import timedelta
 from typing import Final, Literal
 
 from fastapi import Response
 
 from api import cookies
-from api.console.components import ExternalLink, Facts, Mono, View
+from api.console.components import ExternalLink, Facts, Mono, Pager, Table, View
 from api.console.forms import Field, Form
+from api.console.pages.members import SESSION_COLUMNS
 from api.console.rendering import redirect
 from api.console.routing import Context, action, page
+from api.dependencies import PageQuery
 from api.schemas import RequestModel
 from runlane.workspaces import members, sessions
 from runlane.workspaces.api_keys import Scope
@@ -34,7 +37,16 @@ async def show_account(context: Context) -> View:
         "Scopes": [Mono(scope) for scope in sorted(Scope) if context.can(scope)],
         "REST API": ExternalLink(f"{context.resources.settings.browser_url}/docs", "Reference"),
     }
-    return View("Account", [Facts(facts)], actions=["/account/theme", "/account/sign-out"])
+    idle_timeout = timedelta(minutes=context.resources.settings.session_idle_minutes)
+    own = await sessions.list_sessions(
+        context.access.conn,
+        session.workspace_id,
+        idle_timeout,
+        context.query(PageQuery).page,
+        session.member_id,
+    )
+    blocks = [Facts(facts), Table(own.items, SESSION_COLUMNS, title="Sessions"), Pager(own.next)]
+    return View("Account", blocks, actions=["/account/theme", "/account/sign-out"])
 
 
 @action("/account/theme", None, "Change theme")

@@ -63,6 +63,11 @@ def subject_link(subject: str) -> Link:
     return Link(f"{humanize(kind)} …{resource_id[-8:]}", _LISTS.get(kind, f"/{collection}/{resource_id}"))
 
 
+def _describe_actor(record: AuditRecord) -> str:
+    actor = f"{record.actor} (key)" if record.actor_type == "api_key" else record.actor or "System"
+    return f"{actor} via {record.via}" if record.via else actor
+
+
 def _summarize(record: AuditRecord) -> list[object]:
     return [record.data[name] for name in ("name", "value", "status", "reason") if record.data.get(name)]
 
@@ -74,12 +79,7 @@ async def list_records(context: Context) -> View:
     columns = [
         Column("Time", lambda record: absolute_time(record.occurred_at), "m"),
         Column("Action", lambda record: Link(record.action, f"/audit/{record.sequence}")),
-        Column(
-            "Actor",
-            lambda record: (
-                f"{record.actor} (key)" if record.actor_type == "api_key" else record.actor or "System"
-            ),
-        ),
+        Column("Actor", _describe_actor),
         Column("Subject", lambda record: subject_link(record.subject)),
         Column("Details", _summarize),
     ]
@@ -104,6 +104,7 @@ async def show_record(context: Context, sequence: int) -> View:
         "History": Link("All events of this subject", with_query("/audit", subject=event.subject)),
         "Actor type": event.attributes.get("actortype"),
         "Actor ID": event.attributes.get("actorid"),
+        "Issuer IDs": event.attributes.get("actorissuers"),
         "Event ID": Mono(event.event_id),
     }
     return View(str(event.data.get("action") or event.type), [Facts(facts), Text("Data", event.data)])

@@ -52,6 +52,7 @@ async def list_keys(context: Context) -> View:
     columns = [
         Column("Name", "name", "m"),
         Column("Scopes", lambda key: format_scopes(key.scopes)),
+        Column("Issued by", lambda key: key.issued_by or "Operator", "m"),
         Column("Created", "created_at", "xs"),
         Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
         Column("Expires", lambda key: key.expires_at or "Never", "xs"),
@@ -72,7 +73,8 @@ async def create_key(context: Context) -> Form:
     async def submit(body: KeyForm) -> View:
         access.principal.require_grantable(body.scopes)
         expires_at = datetime.now(UTC) + timedelta(days=body.days) if body.days else None
-        key = NewKey(body.name, access.workspace_id, body.scopes, expires_at)
+        issuers = await api_keys.lock_issuer(access.conn, access.principal)
+        key = NewKey(body.name, access.workspace_id, body.scopes, expires_at, issuers=issuers)
         created = await api_keys.create_key(access.conn, key, context.resources.pepper, access.actor)
         return show_secret("API key created", created.plaintext, _BACK)
 
@@ -91,12 +93,13 @@ async def rotate_key(context: Context, key_id: UUID) -> Form:
     async def submit(body: RotationForm) -> View:
         access.principal.require_grantable(key.scopes)
         created = await api_keys.rotate_key(
-            access.conn, key_id, body.hours * 3600, context.resources.pepper, access.actor
+            access.conn, key_id, body.hours * 3600, context.resources.pepper, access.principal
         )
         return show_secret("API key rotated", created.plaintext, _BACK)
 
     fields = [Field("hours", "Hours until the old key expires")]
-    return Form(f"Replace “{key.name}” with a new key.", submit, model=RotationForm, fields=fields)
+    text = f"Replace “{key.name}” with a key that you issue. Its scan workers pass to the new key."
+    return Form(text, submit, model=RotationForm, fields=fields)
 
 
 @action("/keys/{key_id:uuid}/revoke", Scope.WORKSPACE_ADMIN, "Revoke", "danger")
@@ -107,7 +110,8 @@ async def revoke_key(context: Context, key_id: UUID) -> Form:
         access.principal.require_grantable(key.scopes)
         await api_keys.revoke_key(access.conn, key_id, access.actor)
 
-    return Form(f"Revoke “{key.name}”? It stops working immediately.", submit, "Key revoked.", fields=[])
+    text = f"Revoke “{key.name}”? The scan workers, invitations, sessions and keys that it issued end too."
+    return Form(text, submit, "Key revoked.", fields=[])
 
 
 async def _get_key(context: Context, key_id: UUID) -> ApiKeyRow:

@@ -4,9 +4,7 @@ One stream tells a page when to refresh. Another carries the output of a running
 """
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import Final
 from uuid import UUID
 
@@ -19,13 +17,10 @@ from api.dependencies import JobReader
 from api.streaming.feed_hub import FeedHub
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream
-from runlane.core.errors import Unavailable
-from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Scope
 
 HEARTBEAT_INTERVAL_S: Final = 2.0
-SESSION_CHECK_INTERVAL_S: Final = 1.5
 
 
 @page("/live", None)
@@ -69,20 +64,8 @@ async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[by
 
 
 def _respond(request: Request, events: AsyncGenerator[bytes, None]) -> Response:
-    async def while_signed_in() -> AsyncGenerator[bytes, None]:
-        checked_at = time.monotonic()
-        try:
-            async with aclosing(events):
-                async for event in events:
-                    if time.monotonic() - checked_at >= SESSION_CHECK_INTERVAL_S:
-                        # A change of permissions also ends the stream and makes the page reload.
-                        if await cookies.load_session(request) != request.state.session:
-                            yield format_sse_event(event="signed-out", data_str="{}")
-                            return
-                        checked_at = time.monotonic()
-                    yield event
-        except (Unavailable, *DRIVER_ERRORS) as error:  # The browser reconnects after an outage.
-            if not isinstance(error, Unavailable) and not is_unavailable(error):
-                raise
+    async def is_signed_in() -> bool:
+        # A change of permissions also ends the stream and makes the page reload.
+        return bool(await cookies.load_session(request) == request.state.session)
 
-    return EventStreamResponse(while_signed_in(), on_timeout=b"")
+    return EventStreamResponse(events, is_signed_in, on_timeout=b"")

@@ -1,20 +1,34 @@
-"""Console pages for workspace members, invitations and permission groups."""
+"""Console pages for workspace members, invitations, sessions and permission groups."""
 
 from functools import partial
+from typing import Final
 from uuid import UUID
 
 import pydantic
 
-from api.console.components import STATUS, Column, Link, Notice, Table, Text, View
+from api.console.components import STATUS, Column, Link, Notice, Pager, Table, Text, View
 from api.console.forms import REASON, Done, Field, Form
 from api.console.pages.keys import format_scopes, scopes_field
 from api.console.routing import Context, action, page
+from api.dependencies import PageQuery
 from api.members import routes as rest
 from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup, ShortName
 from api.schemas import ReasonRequest
-from runlane.workspaces import members
+from runlane.workspaces import api_keys, members, sessions
 from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.issuers import MEMBER_QUOTA
 from runlane.workspaces.members import MemberDetails, PermissionGroupRow
+
+SESSION_COLUMNS: Final = (
+    Column("Member", "member"),
+    Column("Link issued by", "issued_by"),
+    Column("Signed in", "created_at", "s"),
+    Column("Last active", "active_at", "s"),
+)
+_TABS: Final = (Link("Members", "/members"), Link("Sessions", "/members/sessions"))
+_DEMOTION: Final = (
+    "An administrator who loses scopes also loses the links and the broader API keys that they issued."
+)
 
 
 class GroupScopesForm(ReasonRequest):
@@ -38,6 +52,7 @@ async def list_members(context: Context) -> View:
         Column("Name", "subject"),
         Column("Group", "group", "s"),
         STATUS,
+        Column("Invited by", "invited_by"),
         Column("Last sign-in", lambda member: member.signed_in_at or "Never", "s"),
     ]
     group_columns = [Column("Name", "name", "m"), Column("Scopes", lambda group: format_scopes(group.scopes))]
@@ -46,7 +61,24 @@ async def list_members(context: Context) -> View:
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
         Table(groups, group_columns, title="Permission groups", actions=group_actions, wrap=True),
     ]
-    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"])
+    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"], tabs=_TABS)
+
+
+@page("/members/sessions", Scope.WORKSPACE_ADMIN)
+async def list_sessions(context: Context) -> View:
+    found = await rest.list_sessions(context.access, context.resources, context.query(PageQuery))
+    table = Table(found.items, SESSION_COLUMNS, actions=lambda row: [f"/members/sessions/{row.id}/end"])
+    return View("Sessions", [table, Pager(found.next)], tabs=_TABS)
+
+
+@action("/members/sessions/{session_id:uuid}/end", Scope.WORKSPACE_ADMIN, "End", "danger")
+async def end_session(context: Context, session_id: UUID) -> Form:
+    session = await sessions.get_session(context.access.conn, context.access.workspace_id, session_id)
+    return Form(
+        f"End this session of {session.member}?",
+        lambda body: rest.end_session(context.access, session_id, body.reason),
+        "Session ended.",
+    )
 
 
 @action("/members/invite", Scope.WORKSPACE_ADMIN, "Invite member", "primary")
@@ -65,7 +97,7 @@ async def invite_member(context: Context) -> Form:
 async def move_member(context: Context, member_id: UUID) -> Form:
     member = await rest.get_member(context.access, member_id)
     return Form(
-        f"Move {member.name} to another permission group. This also applies to open sessions.",
+        f"Move {member.name} to another permission group. This also applies to open sessions. {_DEMOTION}",
         partial(rest.set_member_group, context.access, member_id),
         "Group changed.",
         model=MemberGroup,
@@ -87,7 +119,12 @@ async def create_link(context: Context, member_id: UUID) -> Form:
 @action("/members/{member_id:uuid}/remove", Scope.WORKSPACE_ADMIN, "Remove", "danger")
 async def remove_member(context: Context, member_id: UUID) -> Form:
     member = await rest.get_member(context.access, member_id)
-    text = f"Remove {member.name}? Their sessions end immediately. API keys that they created stay valid."
+    text = f"Remove {member.name}? Their sessions end, as do the invitations and sessions that they issued."
+    if member_id in context.session.issuers:
+        text += " That includes your session. You will need a new sign-in link."
+    keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
+    if issued := ", ".join(f"“{key.name}”" for key in keys if member.name in key.issued_by):
+        text += f" These API keys and their scan workers are revoked: {issued}."
     return Form(
         text if member.status == "active" else f"Cancel the invitation of {member.name}?",
         lambda body: rest.remove_member(context.access, member_id, body.reason),
@@ -101,7 +138,7 @@ async def create_group(context: Context) -> Form:
 
     async def submit(body: NewPermissionGroup) -> Done:
         # The member lock is always taken before the group lock.
-        await members.MEMBER_QUOTA.lock(access.conn, access.workspace_id)
+        await MEMBER_QUOTA.lock(access.conn, access.workspace_id)
         await members.GROUP_QUOTA.reserve_name(access.conn, access.workspace_id, body.name)
         await rest.save_permission_group(access, body)
         return Done("Group created.")
@@ -118,7 +155,7 @@ async def edit_group(context: Context, permission_group_id: UUID) -> Form:
         changed = NewPermissionGroup(name=group.name, scopes=body.scopes, reason=body.reason)
         await rest.save_permission_group(context.access, changed)
 
-    text = f"Changes apply immediately to all members of “{group.name}”."
+    text = f"Changes apply immediately to all members of “{group.name}”. {_DEMOTION}"
     fields = [scopes_field(context, group.scopes), REASON]
     return Form(text, submit, "Group saved.", model=GroupScopesForm, fields=fields)
 

@@ -134,7 +134,7 @@ def _print_event(subscription: Subscription, name: str, data: dict[str, object])
             "Some earlier entries could not be streamed and were skipped. "
             "Use the matching `list` command, such as `runlane event list`, to see them."
         )
-    elif name != "ready":
+    elif name not in ("ready", "signed-out"):  # After the latter, reconnecting reports the invalid key.
         when = data.get("occurred_at") or data.get("time")
         text = data.get("text") or data["type"]
         print(escape_controls(f"{when}  {data['severity']}  {text}  {data['subject']}"), flush=True)

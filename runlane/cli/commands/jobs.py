@@ -291,6 +291,10 @@ def tail(job: JobId, as_json: JsonFlag = False) -> None:
 
 
 def _print_tail_event(event: str, data: dict[str, object], *, as_json: bool) -> None:
+    if event == "signed-out":
+        raise CommandError(
+            "The API key has expired or was revoked. Use another key.", ExitCode.UNAUTHENTICATED
+        )
     if as_json:
         print_json({"event": event, **data})
     elif event == "line":

@@ -27,7 +27,7 @@ workspace_app = typer.Typer(no_args_is_help=True, help="Create and configure wor
 ResultT = TypeVar("ResultT")
 _COLUMNS: Final = (
     Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"), Column("SCOPES", "scopes"),
-    Column("NETWORK", "network"),
+    Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
     Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
 )  # fmt: skip
 _WORKSPACE_COLUMNS: Final = (
@@ -262,7 +262,7 @@ def rotate(
     ] = 24.0,
     as_json: JsonFlag = False,
 ) -> None:
-    """Replace an API key with a new one that has the same scopes."""
+    """Replace an API key with a new one that has the same scopes and keeps its scan workers."""
     from runlane.workspaces import api_keys
 
     settings = _load_settings()
@@ -283,7 +283,7 @@ def rotate(
 
 @key_app.command("revoke")
 def revoke(key: Key, as_json: JsonFlag = False) -> None:
-    """Revoke an API key immediately and permanently."""
+    """Revoke an API key, with the scan workers, invitations, sessions and keys that it issued."""
     from runlane.workspaces import api_keys
 
     async def operation(conn: "Connection") -> bool:

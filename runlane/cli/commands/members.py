@@ -1,20 +1,27 @@
-"""The `runlane member` and `runlane permission-group` commands."""
+"""The `runlane member`, `runlane session` and `runlane permission-group` commands."""
 
 from typing import Annotated, Final
+from uuid import UUID
 
 import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Reason
-from runlane.cli.output import Column, print_all, print_created, print_result
+from runlane.cli.options import JsonFlag, Limit, Reason
+from runlane.cli.output import Column, Listing, print_all, print_created, print_list, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Invite and manage the people who use the console.")
+session_app = typer.Typer(no_args_is_help=True, help="List and end the members' console sessions.")
 group_app = typer.Typer(no_args_is_help=True, help="Manage the permission groups of members.")
 
 _COLUMNS: Final = (
     Column("ID", "id"), Column("NAME", "name"), Column("GROUP", "group"), Column("STATUS", "status"),
     Column("LAST SIGN-IN", "signed_in_at"), Column("INVITATION EXPIRES", "invitation_expires_at"),
+    Column("INVITED BY", "invited_by"),
+)  # fmt: skip
+_SESSION_COLUMNS: Final = (
+    Column("ID", "id"), Column("MEMBER", "member"), Column("LINK ISSUED BY", "issued_by"),
+    Column("SIGNED IN", "created_at"), Column("LAST ACTIVE", "active_at"),
 )  # fmt: skip
 _GROUP_COLUMNS: Final = (
     Column("NAME", "name"),
@@ -67,10 +74,28 @@ def link(member: Member, reason: Reason = None, as_json: JsonFlag = False) -> No
 
 @app.command("remove")
 def remove(member: Member, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Remove a member and end their sessions, or cancel an invitation."""
+    """Remove a member with their sessions and the credentials that they issued, or cancel an invitation."""
     with open_client() as client:
         result = client.delete(_find_path(client, "member", member.lower()), reason)
     print_result(result, f"Removed {result['name']}.", as_json=as_json)
+
+
+@session_app.command("list")
+def list_sessions(limit: Limit = 50, as_json: JsonFlag = False) -> None:
+    """List open console sessions, newest first."""
+    print_list(Listing("/v1/sessions", _SESSION_COLUMNS, limit, None, as_json))
+
+
+@session_app.command("end")
+def end_session(
+    session: Annotated[UUID, typer.Argument(help="Session ID, from `runlane session list`.")],
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """End a console session."""
+    with open_client() as client:
+        result = client.delete(f"/v1/sessions/{session}", reason)
+    print_result(result, f"Ended a session of {result['member']}.", as_json=as_json)
 
 
 @group_app.command("list")

@@ -28,7 +28,7 @@ COLUMNS: Final = (
 )  # fmt: skip
 _DETAIL_FIELDS: Final = (
     *("id", "name", "status", "network_id", "drained_at", "jobs", "slots", "tools", "version", "protocol"),
-    *("not_polling", "heartbeat_at", "joined_at", "left_at", "deleted_at"),
+    *("not_polling", "heartbeat_at", "key_id", "joined_at", "left_at", "deleted_at"),
 )
 
 WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Worker ID or ID suffix.")]

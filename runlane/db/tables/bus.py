@@ -143,6 +143,7 @@ audit_events = table(
     required("subject", sa.Text),
     nullable("actor_id", sa.Text),
     nullable("actor_type", sa.Text),
+    nullable("actor_issuers", sa.Text),  # Ids, separated by spaces.
     nullable("outcome", sa.Text),
     required("severity", sa.Text),
     required("data", JSONB),

@@ -24,6 +24,7 @@ workers = table(
     workspace_id(optional=True),
     nullable("network_id", sa.Uuid),
     required("name", sa.Text),
+    nullable("key_id", sa.Uuid, sa.ForeignKey("api_keys.id")),  # Its enrollment key, or that key's successor.
     required("token_digest", sa.LargeBinary),
     required("token_issued_at", Timestamp, default=NOW),
     nullable("next_digest", sa.LargeBinary),  # Newly issued token; its first use replaces the old one.

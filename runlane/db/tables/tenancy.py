@@ -53,6 +53,9 @@ members = table(
     created_at(),
     nullable("removed_at", Timestamp),
     nullable("invitation_expires_at", Timestamp),  # Set until the invitee first signs in.
+    required(
+        "issuers", ARRAY(sa.Uuid), default="'{}'"
+    ),  # Of the invitation. See runlane/workspaces/issuers.py.
     nullable("signed_in_at", Timestamp),
     nullable("oidc_issuer", sa.Text),
     nullable("oidc_subject", sa.Text),  # The provider's account, bound at the first single sign-on.
@@ -71,6 +74,7 @@ sessions = table(
     required("member_id", sa.Uuid),
     required("digest", sa.LargeBinary),  # HMAC-SHA256 of the cookie's token.
     created_at(),
+    required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("active_at", Timestamp, default=NOW),  # The last request, not counting live updates.
     required("expires_at", Timestamp),
     nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
@@ -86,6 +90,7 @@ sign_in_links = table(
     workspace_id(),
     required("member_id", sa.Uuid),
     required("digest", sa.LargeBinary),
+    required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("expires_at", Timestamp),
     nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
@@ -107,6 +112,7 @@ api_keys = table(
     nullable("expires_at", Timestamp),
     nullable("revoked_at", Timestamp),
     nullable("last_used_at", Timestamp),
+    required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     unique("prefix"),
     unique("workspace_id", "id"),
     tenant_fk("network_id", "internal_networks"),

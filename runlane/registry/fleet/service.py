@@ -20,7 +20,6 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-import orjson
 from sqlalchemy import Update, bindparam, case, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -47,6 +46,7 @@ from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.targets.networks import pin_network_by_id
 from runlane.workspaces.api_keys import hash_secret
+from runlane.workspaces.issuers import revoke_workers
 
 ALIVE_S: Final = 10.0
 """A new process cannot take over a worker's identity if the old process was seen within this interval."""
@@ -110,6 +110,7 @@ class WorkerScope:
 
     workspace_id: UUID | None
     network_id: UUID | None = None
+    key_id: UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -418,15 +419,10 @@ async def revoke_worker(
     Raises:
         NotFound: `worker.not_found`.
     """
-    statement = update_worker(workspace_id, worker_id).values(status="revoked", stream_seen_at=None)
-    if not await query.execute(conn, statement):
+    if not await revoke_workers(conn, workspace_id, workers.c.id == worker_id, audit):
         await _get_status(conn, workspace_id, worker_id)
         return False
-    message = orjson.dumps({"kind": "revoked", "worker": str(worker_id)}).decode()
-    await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, message)))
-    await notify_gateways(conn, worker_id)
     await routing.recover_jobs(conn, [worker_id])
-    await audit_change(conn, AuditAction.WORKER_REVOKE, workspace_id, worker_id, audit)
     return True
 
 

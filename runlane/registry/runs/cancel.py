@@ -9,7 +9,7 @@ Source: job registry specification, "When something goes wrong".
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -248,7 +248,7 @@ async def create_operation(
         filter=filters,
         reason=audit.clean_reason,
         created_by=audit.name,
-        actor={"id": audit.actor.id, "type": audit.actor.type} if audit.actor else None,
+        actor=asdict(replace(audit.actor, traceparent=None)) if audit.actor else None,
     )
     return await query.fetch_one(conn, statement.returning(operations), OperationRow)
 

@@ -138,6 +138,7 @@ class WorkerSummary:
     name: str
     status: str
     network_id: UUID | None
+    key_id: UUID | None
     drained_at: datetime | None
     toolsets: list[str]
     slots: dict[str, int]

@@ -52,6 +52,7 @@ WRITE_SCOPES = {"networks": "workers:write", "secrets": "secrets:write", "import
 ADMIN_SCOPES = {
     "members": "workspace:admin",
     "permission-groups": "workspace:admin",
+    "sessions": "workspace:admin",
     "platform": "platform:admin",
 }
 PATH_SCOPES = {

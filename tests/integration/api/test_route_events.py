@@ -63,6 +63,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/members", {"email": "bo@sample.test", "group": "viewers"}),
     ("PUT /v1/members/{member_id}/group", {"group": "analysts"}),
     ("POST /v1/members/{member_id}/sign-in-link", None),
+    ("DELETE /v1/sessions/{session_id}", None),
     ("DELETE /v1/members/{member_id}", None),
     ("PUT /v1/permission-groups", {"name": "sample", "scopes": ["runs:read"]}),
     ("DELETE /v1/permission-groups/{permission_group_id}", None),

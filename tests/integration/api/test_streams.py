@@ -288,7 +288,8 @@ async def test_stalled_client_is_disconnected_without_delaying_others(
 async def test_stream_ends_when_its_key_is_revoked(
     api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed_stream, "KEY_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(feed_stream, "IDLE_INTERVAL_S", 0.05)
+    monkeypatch.setattr("api.streaming.sse.CREDENTIAL_CHECK_INTERVAL_S", 0)
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
         reader = Reader(f"{url}{NOTIFICATIONS}", key)

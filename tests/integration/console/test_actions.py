@@ -66,6 +66,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/members/invite", {"email": "cy@acme.test"}, "/console/sign-in?token="),
     ("/members/{member_id}/group", {"group": "auditors"}, "bo@acme.test auditors"),
     ("/members/{member_id}/link", {}, "/console/sign-in?token="),
+    ("/members/sessions/{session_id}/end", {}, "not bo@acme.test"),
     ("/members/{member_id}/remove", {}, "not bo@acme.test auditors"),
     ("/integrations/new", {"kind": "jira"}, "Project key"),
     ("/integrations/new/webhook", {"name": "w", "config_url": "https://example.com/"}, "whsec_"),

@@ -163,7 +163,7 @@ async def test_removal_and_group_change_end_open_streams(
     api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch, method: str, suffix: str
 ) -> None:
     monkeypatch.setattr("api.console.pages.live.HEARTBEAT_INTERVAL_S", 0.05)
-    monkeypatch.setattr("api.console.pages.live.SESSION_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("api.streaming.sse.CREDENTIAL_CHECK_INTERVAL_S", 0)
     async with (
         asyncio.timeout(60),
         signed_in(api, caller.workspace_id, "analysts") as browser,

@@ -100,7 +100,7 @@ async def test_streams_signal_changes_and_end_at_sign_out(
     api: ApiHarness, caller: Caller, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("api.console.pages.live.HEARTBEAT_INTERVAL_S", 0.05)
-    monkeypatch.setattr("api.console.pages.live.SESSION_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("api.streaming.sse.CREDENTIAL_CHECK_INTERVAL_S", 0)
     monkeypatch.setattr("api.streaming.tail_stream.POLL_INTERVAL_S", 0.05)
     await insert_pending_run(api.pool, caller.workspace_id, 1)
     job_id = await api.pool.fetchval("SELECT id FROM jobs")

@@ -44,6 +44,7 @@ CONTENT: Final = {
     "/integrations/{integration_id}": "https://siem.example.com/hook",
     "/integrations/deliveries/{delivery_id}": "Next attempt",
     "/members": "bo@acme.test analysts ○ Invited",
+    "/members/sessions": "bo@acme.test",
     "/keys": "CI pipeline",
     "/audit": f"member.sign_in {MEMBER}",
     "/audit/{sequence}": "All events of this subject",

@@ -24,7 +24,7 @@ from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import add_key, notify, sequence_events
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.console.client import MEMBER
-from tests.support.factories import INSERT_DEAD_LETTERS
+from tests.support.factories import INSERT_DEAD_LETTERS, insert_session
 from tests.support.knowledge.advisories import osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.dispatched_run import OWNER
@@ -71,6 +71,7 @@ _LOOKUPS: Final = {
     "key_id": "api_keys WHERE name LIKE 'CI%'",
     "notification_id": "notifications WHERE recipient LIKE 'member/%'",
     "member_id": "members WHERE invitation_expires_at IS NOT NULL",
+    "session_id": "sessions WHERE member_id IN (SELECT id FROM members WHERE subject LIKE 'bo@%')",
     "permission_group_id": "permission_groups WHERE name LIKE 'triage%'",
 }
 
@@ -99,7 +100,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         for lane in ("audit", "integrations", "notifications", "projection"):
             await checkpoints.ensure(conn, lane, from_oldest=True)
     await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
-    await post("/members", email="bo@acme.test", group="analysts")
+    await insert_session(pool, await post("/members", email="bo@acme.test", group="analysts"))
     await caller.http.put(
         "/v1/permission-groups",
         json={"name": f"triage{label}", "scopes": ["inventory:read", "inventory:write"]},
