@@ -6,9 +6,11 @@ row that still fails is left for the next sweep.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
@@ -28,7 +30,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.integrations import deliveries
 from runlane.knowledge import maintenance as knowledge
-from runlane.maintenance import recovery, retention, workers
+from runlane.maintenance import purge, recovery, retention, workers
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.inventory import staleness
@@ -41,6 +43,7 @@ log = structlog.get_logger(__name__)
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
+PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
 FINALIZE_BATCH_SIZE: Final = 16  # The same number that a run workflow finalizes at once.
 MAX_CONCURRENT_DESCRIBES: Final = 8
 
@@ -124,6 +127,7 @@ class SweepActivities:
             SweepPart.AUDIT_EVENTS: self._archive_audit,
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
+            SweepPart.DELETED_WORKSPACES: self._purge_workspaces,
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
@@ -371,6 +375,78 @@ class SweepActivities:
             failed = 1
         next_index = index if pruned == PAGE_SIZE else index + 1
         return SweepPartResult(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
+
+    async def _purge_workspaces(self, _cursor: str) -> SweepPartResult:
+        """Stop the work of all deleted workspaces, then remove their data. One that fails is skipped."""
+        clock = asyncio.get_running_loop().time
+        started_at, counts = clock(), SweepCounts()
+        async with self._pool.acquire() as conn:
+            found = await purge.find_due(conn)
+        for phase, workspace_id in product((self._stop_workspace, self._empty_workspace), found):
+            try:
+                async with aclosing(phase(workspace_id)) as pages:
+                    async for changed in pages:
+                        counts += SweepCounts(changed, changed)
+                        if clock() - started_at > TIME_BUDGET_S:
+                            return _to_result(counts, str(workspace_id))
+            except (asyncpg.PostgresError, RunlaneError) as error:
+                if _is_outage(error):
+                    raise
+                counts += SweepCounts(failed=1)
+                log.warning("sweep_row_failed", row=str(workspace_id), error=_summarize(error))
+        return _to_result(counts)
+
+    async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+        while True:
+            async with self._pool.acquire() as conn, conn.transaction():
+                if not await purge.stop_next(conn, workspace_id):
+                    return
+            yield 1
+
+    async def _empty_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+        """Remove a stopped workspace's workflows, rows and objects, yielding the size of each page."""
+        async with self._pool.acquire() as conn, conn.transaction():
+            if await purge.stop_next(conn, workspace_id) or await purge.has_unsent_commands(
+                conn, workspace_id
+            ):
+                return
+            is_final = not await purge.has_unhandled_events(conn, workspace_id)
+        await self._terminate_workflows(workspace_id)
+        clock = asyncio.get_running_loop().time
+        for table in purge.TABLES:
+            limit = 1  # A row can be expensive, because not every foreign key has an index.
+            while True:
+                started_at = clock()
+                async with self._pool.acquire() as conn:
+                    deleted = await purge.delete_rows(conn, workspace_id, table, limit)
+                if not deleted:
+                    break
+                if clock() - started_at < PURGE_PAGE_S:
+                    limit = min(4 * limit, PAGE_SIZE)
+                yield deleted
+        for bucket in (self._storage, self._screenshots):
+            previous = None
+            while objects := await bucket.list_page("", PAGE_SIZE, f"{workspace_id}/"):
+                if objects == previous:
+                    raise Unavailable(
+                        f"The object storage did not delete {objects[0].key}. Check its permissions."
+                    )
+                await bucket.discard([item.key for item in objects])
+                previous = objects
+                yield len(objects)
+        if is_final:
+            async with self._pool.acquire() as conn:
+                await purge.mark_purged(conn, workspace_id)
+
+    async def _terminate_workflows(self, workspace_id: UUID) -> None:
+        """Terminate the workflows that did not end when their runs were cancelled."""
+        query = f"{names.SA_WORKSPACE} = '{workspace_id}' AND ExecutionStatus = 'Running'"
+        async for workflow in self._temporal.list_workflows(query):
+            try:
+                await self._temporal.get_workflow_handle(workflow.id).terminate(reason=purge.REASON)
+            except RPCError as error:
+                if error.status is not RPCStatusCode.NOT_FOUND:  # It has just ended.
+                    raise
 
 
 def _to_result(counts: SweepCounts, cursor: str = "") -> SweepPartResult:

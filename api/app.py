@@ -44,6 +44,7 @@ from api.telemetry import TelemetryMiddleware
 from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
+from api.workspaces.routes import router as workspaces
 from runlane.core import names
 from runlane.settings import Settings
 from runlane.telemetry.process import open_telemetry
@@ -62,6 +63,7 @@ _ROUTERS: Final = (
     connectors,
     secrets,
     members,
+    workspaces,
     integrations,
     schedules,
     jobs,

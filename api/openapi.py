@@ -37,7 +37,8 @@ TAGS: Final = {
     "notifications": "The caller's inbox, notification rules and mutes.",
     "integrations": "Deliver events to external systems.",
     "work items": "Enqueue, inspect, retry and cancel background work.",
-    "members": "The people who use the console, their invitations and permission groups.",
+    "workspaces": "The tenants of the installation.",
+    "members": "The people who use the console, their invitations, sessions and permission groups.",
     "health": "Liveness, readiness and metrics.",
 }
 

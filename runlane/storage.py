@@ -301,9 +301,9 @@ class Storage:
                 lambda: list(self._minio.remove_objects(bucket_name=self._bucket, delete_object_list=objects))
             )
 
-    async def list_page(self, after: str, limit: int) -> list[StoredObject]:
-        """List up to `limit` objects in key order, starting after the key `after`."""
-        return await _call(lambda: self._list(after=after, limit=limit)) or []
+    async def list_page(self, after: str, limit: int, prefix: str = "") -> list[StoredObject]:
+        """List up to `limit` objects under `prefix` in key order, starting after the key `after`."""
+        return await _call(lambda: self._list(prefix, after, limit)) or []
 
     async def keys(self, prefix: str = "") -> list[str]:
         """List all keys that start with `prefix`."""

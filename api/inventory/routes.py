@@ -3,12 +3,14 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Path, Query, Response
+import structlog
+from fastapi import BackgroundTasks, Path, Query, Response
 
 from api.dependencies import Access, AppResources, ReadInventory, WriteInventory
 from api.inventory.schemas import (
     Asset,
     BulkTriageRequest,
+    DeletedAsset,
     Finding,
     FindingDetail,
     FindingQuery,
@@ -24,13 +26,14 @@ from api.inventory.schemas import (
 from api.openapi import binary_response
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf
-from runlane.core.errors import Conflict, NotFound
+from api.schemas import PageOf, ReasonQuery
+from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.knowledge.queries import find_subjects
-from runlane.registry.inventory import queries
+from runlane.registry.inventory import deletion, queries
 from runlane.registry.inventory.triage import set_finding_status
 from runlane.storage import CorruptObject
 
+log = structlog.get_logger(__name__)
 router = create_router("inventory")
 
 
@@ -42,6 +45,32 @@ async def list_assets(access: ReadInventory, query: InventoryParams) -> PageOf[A
     """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`."""
     page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Asset].model_validate(page, from_attributes=True)
+
+
+@router.delete("/assets/{asset_id}", responses=problems(NotFound, Conflict))
+async def delete_asset(
+    access: WriteInventory,
+    resources: AppResources,
+    background: BackgroundTasks,
+    asset_id: Annotated[UUID, Path(description="The asset's ID.")],
+    reason: ReasonQuery = None,
+) -> DeletedAsset:
+    """Delete an asset with its services, URLs, screenshots and findings.
+
+    This fails while its target is being scanned. A later scan can discover the asset again.
+    """
+    deleted = await deletion.delete_asset(
+        access.conn, access.workspace_id, asset_id, access.audit_context(reason)
+    )
+
+    async def delete_images() -> None:
+        try:
+            await resources.screenshots.discard(deleted.screenshot_keys)
+        except Unavailable as error:
+            log.warning("screenshots_left_for_sweep", asset_id=str(asset_id), error=error.detail)
+
+    background.add_task(delete_images)
+    return DeletedAsset.model_validate(deleted)
 
 
 @router.get("/services")

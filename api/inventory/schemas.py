@@ -75,6 +75,14 @@ class _AssetEntry(_Entry):
     host: str
 
 
+class DeletedAsset(ResponseModel):
+    """An asset that has been deleted."""
+
+    id: UUID
+    target_id: UUID
+    value: str
+
+
 class Service(_AssetEntry):
     """An open port on a host, and the service that listens on it."""
 

@@ -37,6 +37,7 @@ from runlane.embedded.state import STOP_GRACE_S
 from runlane.embedded.supervisor import Stack
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import WorkerStatus
+from runlane.scanner.credentials import delete_credential
 from runlane.settings import Settings
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
@@ -177,6 +178,8 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         )
     finally:
         await pool.close()
+    if enrollment_key != known.enrollment_key:  # The worker may have been revoked with its key or workspace.
+        delete_credential(options.state_dir / "worker")
     profile = replace(
         known,
         api_url=settings.api_url,

@@ -75,6 +75,7 @@ AUDIT_ACTIONS: Final = frozenset(
     (
         "api_key.created",
         "api_key.revoked",
+        "asset.deleted",
         "asset_group.created",
         "asset_group.deleted",
         "asset_group.updated",
@@ -117,7 +118,8 @@ AUDIT_ACTIONS: Final = frozenset(
         "workspace.api_key.rotated",
         "workspace.config.updated",
         "workspace.created",
+        "workspace.deleted",
         "workspace.updated",
     )
 )
-"""The 45 audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""
+"""The audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""

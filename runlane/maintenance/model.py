@@ -36,6 +36,7 @@ class SweepPart(StrEnum):
     AUDIT_EVENTS = "audit_events"
     OUTBOX_DAYS = "outbox_days"
     OLD_ROWS = "old_rows"
+    DELETED_WORKSPACES = "deleted_workspaces"
     WAITING_WORK = "waiting_work"
     ENDED_WORK = "ended_work"
     EXPOSURES = "exposures"
@@ -85,6 +86,7 @@ _ALL: Final = (
         "Reschedule work delayed by a clock jump, and nudge open runs that have no unfinished jobs.",
     ),
     Sweep("firings", 2 * MINUTE, (SweepPart.MISSED_FIRINGS,), "Record missed firings and resync schedules."),
+    Sweep("workspaces", MINUTE, (SweepPart.DELETED_WORKSPACES,), "Stop and purge deleted workspaces."),
     Sweep("aging", MINUTE, (SweepPart.WAITING_WORK,), "Raise the priority of waiting work items."),
     Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),

@@ -53,7 +53,7 @@ EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
 """The counter that each event type increments. Finding counters get the severity as a suffix."""
 
 _TARGET_EVENTS: Final = frozenset(
-    {"target.created", "asset.discovered", "asset.updated", "asset.disappeared"}
+    {"target.created", "asset.discovered", "asset.updated", "asset.disappeared", "asset.deleted"}
 )
 _ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}

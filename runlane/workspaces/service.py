@@ -1,15 +1,17 @@
-"""Workspace (tenant) creation, lookup and policy."""
+"""Workspace (tenant) creation, lookup, policy and deletion."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from ipaddress import ip_network
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import ARRAY, Text, cast, select, update
+from sqlalchemy import ARRAY, Text, cast, select, true, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import validate_resource_name
@@ -18,7 +20,9 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, workspaces
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceUpdated
+from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceDeleted, WorkspaceUpdated
+from runlane.workspaces.api_keys import revoke_keys
+from runlane.workspaces.issuers import MEMBER_QUOTA, revoke_workers
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +44,8 @@ class WorkspaceRow:
     allow_shared: bool
     shared_slot_share: float | None
     max_open_runs: int | None
+    deleted_at: datetime | None
+    purged_at: datetime | None
 
 
 _ALLOW_NETWORKS: Final = """
@@ -92,14 +98,41 @@ async def find_workspace(conn: Connection, name_or_id: str) -> UUID:
     return require_found(found, "workspace", name_or_id, "Create it with `runlane workspace create`.")
 
 
-async def list_workspaces(conn: Connection, workspace_id: UUID | None = None) -> list[WorkspaceRow]:
-    """Return all workspaces sorted by name, or only the one with the id `workspace_id`."""
+async def list_workspaces(
+    conn: Connection, workspace_id: UUID | None = None, *, deleted: bool = False
+) -> list[WorkspaceRow]:
+    """Return the existing or the `deleted` workspaces sorted by name, or only the one with `workspace_id`."""
     networks = cast(workspaces.c.allowed_networks, ARRAY(Text))
     statement = select(*query.columns(workspaces, WorkspaceRow, allowed_networks=networks))
-    statement = statement.where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.name)
+    statement = statement.where(workspaces.c.deleted_at.is_not(None) == deleted).order_by(workspaces.c.name)
     if workspace_id is not None:
         statement = statement.where(workspaces.c.id == workspace_id)
     return await query.fetch_all(conn, statement, WorkspaceRow)
+
+
+async def delete_workspace(conn: Connection, workspace_id: UUID, audit: AuditContext) -> WorkspaceRow:
+    """End all access to a workspace and free its name, or raise `workspace.not_found`.
+
+    The `workspaces` sweep then stops its work and removes its data; see `runlane.maintenance.purge`.
+    """
+    await MEMBER_QUOTA.lock(conn, workspace_id)
+    mark = update(workspaces).filter_by(id=workspace_id, deleted_at=None).returning(workspaces.c.name)
+    found = await query.fetch_value(conn, mark.values(deleted_at=query.clock_timestamp()))
+    name = require_found(found, "workspace", workspace_id, "See `runlane workspace list`.")
+    await revoke_keys(conn, workspace_id, true(), audit)
+    await revoke_workers(conn, workspace_id, true(), audit)
+    event = envelope(
+        EVENT_CATALOG.workspace.deleted,
+        WorkspaceDeleted(
+            workspace_id=workspace_id, name=name, deleted_by=audit.name, reason=audit.clean_reason
+        ),
+        workspace_id=workspace_id,
+        subject=names.workspace_subject(workspace_id),
+        actor=audit.actor,
+    )
+    await outbox.insert(conn, [event])
+    (row,) = await list_workspaces(conn, workspace_id, deleted=True)
+    return row
 
 
 async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:

@@ -148,7 +148,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
            INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
                                         first_seen, last_seen)
            SELECT $1, id, 'c', 'c', 'low', sha256(n::text::bytea), now(), now()
-           FROM asset, generate_series(1, 2) n RETURNING id""",
+           FROM asset, generate_series(1, 2) n RETURNING id, asset_id""",
         workspace_id,
     )
     one, other = (str(row["id"]) for row in rows)
@@ -158,7 +158,12 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
            RETURNING id""",
         one,
     )
-    return {"finding_id": one, "other_finding_id": other, "service_id": str(service)}
+    return {
+        "finding_id": one,
+        "other_finding_id": other,
+        "service_id": str(service),
+        "asset_id": str(rows[0]["asset_id"]),
+    }
 
 
 async def _insert_subject(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:

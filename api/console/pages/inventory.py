@@ -24,14 +24,15 @@ from api.console.components import (
     run_tabs,
 )
 from api.console.formatting import with_query
-from api.console.forms import validate
+from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.knowledge import load_exposures
 from api.console.pages.targets import link_targets
-from api.console.routing import Context, page
+from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
-from api.inventory.schemas import FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
+from api.inventory.schemas import Asset, FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
+from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
@@ -108,9 +109,7 @@ async def list_urls(context: Context) -> View:
 @page("/inventory/assets/{asset_id:uuid}", Scope.INVENTORY_READ)
 async def show_asset(context: Context, asset_id: UUID) -> View:
     query = validate(InventoryQuery, {"asset": asset_id, "gone": True, "limit": 20})
-    asset = require_found(
-        next(iter((await rest.list_assets(context.access, query)).items), None), "asset", asset_id
-    )
+    asset = await _get_asset(context, asset_id)
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
     facts = {
         "Addresses": asset.addresses,
@@ -128,7 +127,34 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
         await load_exposures(context, asset=asset_id),
         *await _load_related(context, asset=asset_id),
     ]
-    return View(asset.value, blocks, badges=[_presence(asset.gone_at, asset.stale_at)])
+    return View(
+        asset.value,
+        blocks,
+        badges=[_presence(asset.gone_at, asset.stale_at)],
+        actions=[f"/inventory/assets/{asset_id}/delete"],
+    )
+
+
+@action("/inventory/assets/{asset_id:uuid}/delete", Scope.INVENTORY_WRITE, "Delete", "danger")
+async def delete_asset(context: Context, asset_id: UUID) -> Form:
+    asset = await _get_asset(context, asset_id)
+
+    async def submit(body: ReasonRequest) -> Done:
+        await rest.delete_asset(context.access, context.resources, context.background, asset_id, body.reason)
+        return Done("Asset deleted.", "/inventory")
+
+    text = (
+        f"Delete {asset.value} with its services, URLs, screenshots and findings? "
+        "This cannot be undone, but a later scan can discover the asset again."
+    )
+    return Form(text, submit)
+
+
+async def _get_asset(context: Context, asset_id: UUID) -> Asset:
+    found = await rest.list_assets(
+        context.access, validate(InventoryQuery, {"asset": asset_id, "gone": True})
+    )
+    return require_found(next(iter(found.items), None), "asset", asset_id)
 
 
 @page("/inventory/services/{service_id:uuid}", Scope.INVENTORY_READ)

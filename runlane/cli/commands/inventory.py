@@ -1,15 +1,17 @@
 """Commands for scan results: assets, services, URLs, screenshots and findings."""
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
+from uuid import UUID
 
 import typer
 
 from runlane.cli.client import ApiClient, Json, Query, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Sort
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
     Column,
     Listing,
@@ -90,6 +92,8 @@ def register(app: typer.Typer) -> None:
     for noun, resource in _LISTS.items():
         group = typer.Typer(no_args_is_help=True, help=resource.help)
         group.command("list", help=resource.help)(_command(resource))
+        if noun == "asset":
+            group.command("delete")(delete_asset)
         if noun == "screenshot":
             group.command("download")(download_screenshot)
         if noun == "service":
@@ -100,6 +104,33 @@ def register(app: typer.Typer) -> None:
     findings.command("show")(show_finding)
     findings.command("triage")(triage_findings)
     app.add_typer(findings, name="finding")
+
+
+def delete_asset(
+    asset: Annotated[str, typer.Argument(help="Host name, IP address or ID.")],
+    target: Target = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Delete an asset with its services, URLs, screenshots and findings. This cannot be undone."""
+    with open_client() as client:
+        deleted = client.delete(f"/v1/assets/{_resolve_asset(client, asset, target)}", reason)
+    print_result(deleted, f"Deleted asset {deleted['value']}.", as_json=as_json)
+
+
+def _resolve_asset(client: ApiClient, asset: str, target: str | None) -> str:
+    with suppress(ValueError):
+        return str(UUID(asset))
+    # The filter also matches the names that resolve to an address.
+    rows = client.items("/v1/assets", _build_query(target, None, None, host=asset, gone="true"))
+    ids = [str(row["id"]) for row in rows if row["value"] == asset.lower()]
+    if not ids:
+        raise CommandError(f"Asset {asset!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset list")
+    if len(ids) > 1:
+        raise CommandError(
+            f"{len(ids)} targets have the asset {asset!r}. Choose one with --target.", ExitCode.USAGE
+        )
+    return ids[0]
 
 
 def list_findings(

@@ -4,9 +4,11 @@ They connect to the database directly, so they work without an API key.
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 from uuid import UUID
 
@@ -14,7 +16,7 @@ import typer
 
 from runlane.cli.client import PROFILE_FILE, read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.options import Allow, JsonFlag, Reason
 from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
 
 if TYPE_CHECKING:
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from runlane.settings import Settings
 
 key_app = typer.Typer(no_args_is_help=True, help="Create, rotate and revoke API keys.")
-workspace_app = typer.Typer(no_args_is_help=True, help="Create and configure workspaces (tenants).")
+workspace_app = typer.Typer(no_args_is_help=True, help="Create, configure and delete workspaces (tenants).")
 
 ResultT = TypeVar("ResultT")
 _COLUMNS: Final = (
@@ -34,6 +36,11 @@ _WORKSPACE_COLUMNS: Final = (
     Column("ID", "id"), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
     Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN RUNS", "max_open_runs"),
 )  # fmt: skip
+_DELETED_COLUMNS: Final = (
+    *_WORKSPACE_COLUMNS[:2],
+    Column("DELETED", "deleted_at"),
+    Column("PURGED", "purged_at"),
+)
 
 LOCAL_MEMBER: Final = "admin"
 """The member that `runlane up` creates."""
@@ -157,16 +164,45 @@ def update_workspace(
 
 
 @workspace_app.command("list")
-def list_workspaces(as_json: JsonFlag = False) -> None:
+def list_workspaces(
+    deleted: Annotated[bool, typer.Option("--deleted", help="List deleted workspaces instead.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
     """List workspaces and the private networks that they may scan."""
     from runlane.workspaces import service as workspace_service
 
-    rows = asyncio.run(in_transaction(_load_settings(), workspace_service.list_workspaces))
+    operation = partial(workspace_service.list_workspaces, deleted=deleted)
+    rows = asyncio.run(in_transaction(_load_settings(), operation))
     found = [asdict(row) | {"id": str(row.id)} for row in rows]
     if as_json:
         print_json({"items": found})
     else:
-        print_rows(found, _WORKSPACE_COLUMNS)
+        print_rows(found, _DELETED_COLUMNS if deleted else _WORKSPACE_COLUMNS)
+
+
+@workspace_app.command("delete")
+def delete_workspace(
+    name: Annotated[str, typer.Argument(help="Name or ID.")],
+    reason: Reason = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Delete a workspace and all its data except the audit log. This cannot be undone."""
+    from runlane.bus.audit import AuditContext
+    from runlane.workspaces import service as workspace_service
+
+    if not yes:
+        if not sys.stdin.isatty():
+            raise CommandError(f"This would delete all data of {name!r}. Confirm with --yes.", ExitCode.USAGE)
+        typer.confirm(f"Delete workspace {name!r} and all its data?", abort=True, err=True)
+
+    async def operation(conn: "Connection") -> workspace_service.WorkspaceRow:
+        workspace_id = await workspace_service.find_workspace(conn, name)
+        return await workspace_service.delete_workspace(conn, workspace_id, AuditContext(reason=reason))
+
+    row = asyncio.run(in_transaction(_load_settings(), operation))
+    message = f"Deleted workspace {row.name}. `runlane workspace list --deleted` shows when its data is gone."
+    print_result({"id": str(row.id), "name": row.name}, message, as_json=as_json)
 
 
 def sign_in(

@@ -116,6 +116,7 @@ urls = table(
     nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "url_sha256"),
+    index("urls_service", "service_id"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("service_id", "asset_services", ondelete="SET NULL"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
@@ -254,6 +255,7 @@ url_observations = table(
     nullable("source", sa.Text),
     required("observed_at", Timestamp),
     sa.PrimaryKeyConstraint("run_id", "url_id"),
+    index("url_observations_url", "url_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("url_id", "urls", ondelete="CASCADE"),
 )

@@ -27,7 +27,8 @@ workspaces = table(
     required("max_open_runs", sa.Integer, default="100"),
     required("shared_slot_share", sa.REAL, default="0.5"),
     created_at(),
-    nullable("deleted_at", Timestamp),
+    nullable("deleted_at", Timestamp),  # The row stays, because events and the audit log refer to it.
+    nullable("purged_at", Timestamp),  # When a sweep last finished removing its data.
 )
 
 # A named set of scopes for members.

@@ -28,6 +28,9 @@ class WorkspaceEvents(Branch):
     updated: Final = audited(
         "workspace.updated", admin.WorkspaceUpdated, Severity.NONE, "runlane.workspaces.service"
     )
+    deleted: Final = audited(
+        "workspace.deleted", admin.WorkspaceDeleted, Severity.NONE, "runlane.workspaces.service"
+    )
     config: Final = _WorkspaceConfig()
     api_key: Final = _WorkspaceApiKey()
 

@@ -89,6 +89,13 @@ class AssetEvents(Branch):
     disappeared: Final = transient(
         "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True
     )
+    deleted: Final = audited(
+        "asset.deleted",
+        inventory.AssetDeleted,
+        Severity.LOW,
+        "runlane.registry.inventory.deletion",
+        outbound=True,
+    )
     stale: Final = transient("asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True)
     service: Final = _AssetService()
     port: Final = _AssetPort()

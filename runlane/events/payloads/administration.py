@@ -122,6 +122,15 @@ class WorkspaceCreated(Payload):
     name: Text
 
 
+class WorkspaceDeleted(Payload):
+    """A workspace was deleted. `deleted_by` is the actor's name, or null for the operator's CLI."""
+
+    workspace_id: UUID
+    name: Text
+    deleted_by: Text | None
+    reason: Text | None
+
+
 class ApiKeyCreated(Payload):
     """An API key was created. The event never contains the key itself."""
 

@@ -26,6 +26,12 @@ class AssetPayload(Payload):
     value: Text
 
 
+class AssetDeleted(AssetPayload):
+    """An asset was deleted with its services, URLs, screenshots and findings."""
+
+    reason: Text | None
+
+
 class AssetUpdated(AssetPayload):
     """An asset changed. `changes` lists the changed fields."""
 

@@ -137,7 +137,7 @@ async def rerun_job(
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.not_final` if the job has not ended; `job.no_target` if the job's target was deleted;
+        Conflict: `job.not_final` if the job has not ended; `job.no_target` if its target or asset is gone;
             `run.imported` if the run was a file import.
         Invalid: As for `start_run`, if a new run is needed.
     """
@@ -148,8 +148,10 @@ async def rerun_job(
             "first.",
             code="job.not_final",
         )
-    if job.target_id is None:
-        raise Conflict(f"The target of job '{job_id}' was deleted. Start a new run.", code="job.no_target")
+    if job.asset_id is None and job.subject_id != job.target_id:
+        raise Conflict(
+            f"The target or asset of job '{job_id}' was deleted. Start a new run.", code="job.no_target"
+        )
     run = await lock_run(conn, workspace_id, job.run_id)
     if not merge_only:
         _refuse_import(run)

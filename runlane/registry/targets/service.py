@@ -388,13 +388,8 @@ async def delete_target(
         NotFound: `target.not_found`.
         Conflict: `target.busy`, an unfinished run includes the target.
     """
-    # This lock conflicts with the foreign key check of a run that is being started.
-    statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update()
-    row = await query.fetch_optional(conn, statement, TargetRow)
-    target = require_found(row, "target", target_id, _NOT_FOUND_HINT)
-    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
-        detail = f"Target '{target.value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
-        raise Conflict(detail, code="target.busy")
+    await lock_idle_target(conn, workspace_id, target_id)
+    target = await get_target(conn, workspace_id, target_id)
     mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
     await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
     await query.execute(
@@ -409,6 +404,16 @@ async def delete_target(
     )
     await outbox.insert(conn, [event])
     return target
+
+
+async def lock_idle_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> None:
+    """Keep runs from starting on a target until the transaction ends. Raise `target.busy` if one is open."""
+    # This lock conflicts with the foreign key check of a run that is being started.
+    statement = select(targets.c.value).filter_by(workspace_id=workspace_id, id=target_id).with_for_update()
+    value = await query.fetch_value(conn, statement)
+    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
+        detail = f"Target '{value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
+        raise Conflict(detail, code="target.busy")
 
 
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:

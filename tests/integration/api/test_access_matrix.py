@@ -89,6 +89,7 @@ REFERENCES = {
     "target_id": "target_id",
     "targets": "target_id",
     "asset": "asset_id",
+    "worker": "worker_id",
 }
 """The resource that a body field or query parameter of this name refers to."""
 
@@ -331,7 +332,6 @@ async def test_id_of_another_workspace_in_a_body_or_query_acts_like_an_unknown_i
 ) -> None:
     async with api.caller("theirs") as theirs:
         foreign = await create_resources(api, theirs)
-    foreign["asset_id"] = str(await api.pool.fetchval("SELECT id FROM assets"))
     foreign["notification_id"] = await insert_notification(api, theirs)
     await api.pool.execute(
         on_event_rows("UPDATE outbox SET bus_seq = bus_seq - 1")
@@ -364,7 +364,7 @@ async def test_id_of_another_workspace_in_a_body_or_query_acts_like_an_unknown_i
 
 async def test_operations_reject_ids_of_another_workspace(api: ApiHarness) -> None:
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
-        ids = await create_resources(api, theirs)
+        ids = await create_resources(api, theirs) | {"workspace_id": str(theirs.workspace_id)}
         named = [entry for entry in operations(api) if "{" in entry[1] and entry not in MAKES_ITS_OWN]
         before = await dump_database(api.pool, theirs.workspace_id)
         responses = {(method, path): await call(ours.http, method, path, ids) for method, path in named}

@@ -28,6 +28,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ),
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test Domain blue"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
+    ("/inventory/assets/{idle_asset_id}/delete", {}, "not 127.8.0.9"),
     ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
     ("/runs/new", {"tags": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
     ("/targets/{other_target_id}/delete", {}, "not 127.8.0.0/28"),
@@ -109,6 +110,9 @@ async def test_every_action_takes_effect_as_the_member(
     api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:
     await api.pool.execute("UPDATE deliveries SET state = 'skipped', ended_at = now()")
+    idle_asset = """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+        SELECT workspace_id, id, '127.8.0.9', now(), now() FROM targets WHERE id = $1 RETURNING id::text"""
+    ids["idle_asset_id"] = await api.pool.fetchval(idle_asset, ids["other_target_id"])
     report = await console.submit(f"/report?run={ids['run_id']}")
     assert report.headers["content-disposition"].startswith("attachment")
     assert "Environment file exposed" in report.text

@@ -53,7 +53,7 @@ def test_names_follow_the_grammar_and_have_a_policy() -> None:
 def test_persisted_events_equal_the_audit_actions() -> None:
     persisted = {name for name, policy in EVENT_POLICY.items() if policy.persist}
 
-    assert len(AUDIT_ACTIONS) == 45
+    assert len(AUDIT_ACTIONS) == 47
     assert persisted == AUDIT_ACTIONS
 
 
