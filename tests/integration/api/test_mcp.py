@@ -170,9 +170,9 @@ async def test_large_item_history_is_truncated(url: str, caller: Caller, queue: 
 async def test_errors_have_the_same_codes_as_rest_routes(
     api: ApiHarness, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
-    (waits,) = await queue.add(item())
     async with api.caller("others") as outsider:
-        foreign = await failed_item(QueueHarness(queue.pool, outsider.workspace_id), priority=9)
+        foreign = await failed_item(QueueHarness(queue.pool, outsider.workspace_id))
+    (waits,) = await queue.add(item())
 
     async with agent(caller.key, url) as client:
         refused = [
