@@ -49,7 +49,7 @@ def server_address() -> Iterator[str]:
 
 def call(address: str, request: str = "") -> BaseException:
     with grpc.insecure_channel(address, NO_PROXY) as channel, pytest.raises(grpc.RpcError) as raised:
-        channel.unary_unary(METHOD)(request.encode())
+        channel.unary_unary(METHOD, str.encode)(request)
     return raised.value
 
 
@@ -60,7 +60,7 @@ def test_grpc_call_to_a_closed_port_is_retried(closed_address: str) -> None:
 async def test_async_grpc_call_to_a_closed_port_is_retried(closed_address: str) -> None:
     async with grpc.aio.insecure_channel(closed_address, NO_PROXY) as channel:
         with pytest.raises(grpc.RpcError) as raised:
-            await channel.unary_unary(METHOD)(b"")
+            await channel.unary_unary(METHOD, str.encode)("")
 
     assert classify(raised.value).is_transient
 
@@ -100,7 +100,7 @@ def aws_error(status: int, code: str) -> object:
         (ConnectionClosedError(Close(1013, ""), None), ConnectionClosedError(Close(1008, ""), None)),
         (ConnectionClosedError(None, None), ConnectionClosedError(Close(1003, ""), None)),
         (subprocess.CalledProcessError(75, "sendmail"), subprocess.CalledProcessError(1, "sendmail")),
-        (dns.resolver.NoNameservers(), dns.resolver.NXDOMAIN()),
+        (dns.resolver.NoNameservers(), dns.resolver.NXDOMAIN()),  # type: ignore[no-untyped-call]
         (redis.ReadOnlyError("no"), redis.ResponseError("no")),
         (aws_error(400, "ThrottlingException"), aws_error(400, "MissingParameter")),
         (aws_error(503, "SlowDown"), aws_error(404, "NoSuchKey")),
