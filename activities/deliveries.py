@@ -7,7 +7,8 @@ process dies in between, the claim expires and the messages are sent again.
 import asyncio
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from traceback import extract_tb
 from typing import Any, Final
@@ -25,7 +26,7 @@ from runlane.core import tracing
 from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
 from runlane.core.fair_semaphore import FairSemaphore
-from runlane.db.connection import Pool
+from runlane.db.connection import Connection, Pool
 from runlane.events import scrub_text
 from runlane.integrations.deliveries import release_sender
 from runlane.integrations.due_watcher import DueWatcher
@@ -103,6 +104,7 @@ class DeliveryActivities:
         self._resources = resources
         self._watcher = watcher
         self._semaphore = FairSemaphore(concurrency)
+        self._connections = FairSemaphore(pool.get_max_size())
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
@@ -121,37 +123,43 @@ class DeliveryActivities:
             while has_more:
                 async with self._semaphore.acquire(owner):
                     ends_at = min(ends_at, clock() + TIME_BUDGET_S)
-                    attempts = await self._send_due(integration_id, ends_at)
+                    attempts = await self._send_due(owner, integration_id, ends_at)
                 result.attempts += attempts
                 has_more = attempts > 0 and clock() < ends_at and await self._wait_for_more(integration_id)
-            async with self._pool.acquire() as conn, conn.transaction():
+            async with self._transaction(owner) as conn:
                 await release_sender(conn, integration_id)
         return result
 
-    async def _send_due(self, integration_id: UUID, ends_at: float) -> int:
+    @asynccontextmanager
+    async def _transaction(self, owner: str) -> AsyncIterator[Connection]:
+        # The pool alone would make a workspace's only sender wait behind every sender of another workspace.
+        async with self._connections.acquire(owner), self._pool.acquire() as conn, conn.transaction():
+            yield conn
+
+    async def _send_due(self, owner: str, integration_id: UUID, ends_at: float) -> int:
         clock, attempts = asyncio.get_running_loop().time, 0
-        while clock() < ends_at and (batch := await self._claim(integration_id)):
-            await self._send(batch)
+        while clock() < ends_at and (batch := await self._claim(owner, integration_id)):
+            await self._send(owner, batch)
             attempts += len(batch.deliveries)
         return attempts
 
     async def _wait_for_more(self, integration_id: UUID) -> bool:
         return self._watcher is not None and await self._watcher.wait(integration_id)
 
-    async def _claim(self, integration_id: UUID) -> DeliveryBatch | None:
-        async with self._pool.acquire() as conn, conn.transaction():
+    async def _claim(self, owner: str, integration_id: UUID) -> DeliveryBatch | None:
+        async with self._transaction(owner) as conn:
             return await claim_deliveries(conn, integration_id, self._resources.keyring)
 
-    async def _send(self, batch: DeliveryBatch) -> None:
+    async def _send(self, owner: str, batch: DeliveryBatch) -> None:
         parents: dict[int, str] = {}
         if tracing.is_enabled():
-            async with self._pool.acquire() as conn:
+            async with self._transaction(owner) as conn:
                 sequences = [delivery.sequence for delivery in batch.deliveries]
                 parents = await outbox.get_traceparents(conn, batch.ref.workspace_id, sequences)
         attempts = await asyncio.gather(
             *(self._attempt_in_trace(batch, each, parents.get(each.sequence)) for each in batch.deliveries)
         )
-        async with self._pool.acquire() as conn, conn.transaction():
+        async with self._transaction(owner) as conn:
             await finalize_attempts(conn, batch.ref, attempts)
 
     async def _attempt_in_trace(

@@ -144,7 +144,7 @@ async def test_success_of_an_in_flight_delivery_does_not_cancel_retry_after(
         await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
         batch = await delivery_harness.claim(hook)
         await pool.execute("UPDATE integrations SET held_until = clock_timestamp() + interval '1 hour'")
-        await delivery_harness.activities._send(batch)
+        await delivery_harness.activities._send(str(delivery_harness.workspace_id), batch)
         await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
         assert await delivery_harness.deliver(hook) == 0
 

@@ -1,5 +1,6 @@
 """Webhooks receive every event of a burst, without delaying other workspaces."""
 
+import asyncio
 from collections.abc import Sequence
 from uuid import UUID, uuid4
 
@@ -11,21 +12,24 @@ from lanes.tasks.backlogs import fan_out_events
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core import names
-from runlane.db.connection import Pool
+from runlane.db.connection import Pool, open_pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.work import WorkItemDone, WorkItemEmitted
 from runlane.integrations import fan_out
 from runlane.integrations.replay import BackfillFilter, backfill
+from runlane.settings import Settings
 from tests.support.bus.delivery_harness import (
     UNREACHABLE_URL,
     DeliveryHarness,
     cancelled,
     detected,
+    open_delivery_harness,
     respond_with,
 )
 from tests.support.bus.inboxes import sequence_events
 from tests.support.bus.receivers import receiver
 from tests.support.factories import insert_workspace
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -109,6 +113,29 @@ async def test_burst_does_not_hold_up_other_workspaces(delivery_harness: Deliver
     assert await count_deliveries() == {quiet: 1, loud: CHUNK_SIZE, busy: CHUNK_SIZE}
     await drain(pool)
     assert await count_deliveries() == {quiet: 1, loud: 200, busy: 40}
+
+
+async def test_senders_of_one_workspace_cannot_take_all_connections(
+    settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    quiet = await insert_workspace(pool, "quiet")
+    async with (
+        await open_pool(settings.database_system_url, size=2, name="senders") as small,
+        open_delivery_harness(settings, small, workspace_id) as harness,
+        receiver(respond_with(200)) as server,
+    ):
+        hooks = [await harness.add_webhook(server.url) for _ in range(4)]
+        other = await harness.add_webhook(server.url, workspace_id=quiet)
+        await harness.enqueue(cancelled(quiet))
+
+        async with asyncio.TaskGroup() as senders, pool.acquire() as conn, conn.transaction():
+            await conn.execute("SELECT FROM integrations WHERE workspace_id = $1 FOR UPDATE", workspace_id)
+            for hook in hooks:
+                senders.create_task(harness.deliver(hook))
+            neighbor = senders.create_task(harness.deliver(other, owner=quiet))
+            await until(neighbor.done)
+
+    assert len(server.received) == 1
 
 
 async def test_later_event_does_not_overtake_a_burst(delivery_harness: DeliveryHarness, pool: Pool) -> None:
