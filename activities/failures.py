@@ -14,6 +14,9 @@ from runlane.events import scrub_excerpt
 DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
 MAX_TEXT_CHARS = 4_000
 
+RUN_FAILED = "run.failed"
+"""The type of the `ApplicationError` that shows a failed run or step in Temporal."""
+
 
 @asynccontextmanager
 async def translate_errors() -> AsyncIterator[None]:
@@ -42,6 +45,8 @@ class SafeFailureConverter(DefaultFailureConverter):
     ) -> None:
         """Encode an exception and its causes, redacting and truncating all text."""
         super().to_failure(exception, payload_converter, failure)
+        if failure.application_failure_info.type == RUN_FAILED:
+            failure.stack_trace = ""  # No code is at fault, and the trace would bury the message.
         current = failure
         while True:
             current.message = scrub_excerpt(current.message, MAX_TEXT_CHARS)

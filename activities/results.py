@@ -39,6 +39,7 @@ from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, Op
 from runlane.registry.jobs.staging import scrub_rejections
 from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome, decide_transition
 from runlane.registry.policies import concurrency, rate_limits
+from runlane.registry.runs.job_counts import JobCount, count_decisions
 from runlane.storage import Storage
 from runlane.tools import Category, ParsedRecords
 from runlane.tools.outcomes import JobReason, sum_rejections
@@ -87,6 +88,8 @@ class FinalizeResult:
     retry: list[EndedBatch] = field(default_factory=list)
     delay_s: float = 0.0
     jobs: int = 0
+    counts: list[JobCount] = field(default_factory=list)
+    """The recorded outcomes by step and reason."""
 
 
 class ResultActivities:
@@ -163,6 +166,7 @@ class ResultActivities:
             retry=[EndedBatch(str(i), endings[i]) for i in sorted(retry | late)],
             delay_s=max((RETRY_MERGE_S * 2**a.merge_failures for a in merge.failed), default=0.0),
             jobs=len(decisions),
+            counts=count_decisions(decisions),
         )
 
 

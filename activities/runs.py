@@ -4,6 +4,7 @@ All are safe to retry: updates first check the current state, and `next_batches`
 """
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,8 +13,9 @@ from typing import Final
 from uuid import UUID
 
 from temporalio import activity
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from activities.failures import translate_errors
+from activities.failures import RUN_FAILED, translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
@@ -23,14 +25,17 @@ from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult
 from runlane.registry.lifecycle.states import Priority, RunVerb
 from runlane.registry.lifecycle.step_graph import Step, start_to_close
-from runlane.registry.runs import cancel, shards
+from runlane.registry.runs import cancel, job_counts, shards
 from runlane.registry.runs import service as run_service
+from runlane.registry.runs.job_counts import JobCount
 
 ADMIT_TIME_SLICE_S: Final = 5.0
 """After this long, `admit_rest` starts no more chunks and returns so that the workflow can dispatch."""
 
 MAX_CONCURRENT_ADMISSIONS: Final = 2
 """Concurrent chunks per process. The limit interleaves large steps and leaves connections for dispatch."""
+
+MAX_REASON_CHARS: Final = 300
 
 
 @dataclass
@@ -64,6 +69,27 @@ class RunView:
     steps: list[Step] = field(default_factory=list)
     orphans: list[str] = field(default_factory=list)
     slow: list[str] = field(default_factory=list)
+    counts: list[JobCount] = field(default_factory=list)
+    """Set only by `load_run`."""
+
+
+@dataclass
+class CountJobsInput:
+    run_id: str
+    workspace_id: str
+    step_ids: list[str]
+
+
+@dataclass
+class CancelReasonInput:
+    run_id: str
+    workspace_id: str
+
+
+@dataclass
+class ReportInput:
+    text: str
+    is_failure: bool = False
 
 
 @dataclass
@@ -112,6 +138,7 @@ class NextBatchesResult:
     is_superseded: bool = False
     worker_slots: dict[str, int] = field(default_factory=dict)
     """The slots of the online workers of each step's toolset."""
+    blocked_reason: str = ""
 
 
 @dataclass
@@ -146,6 +173,10 @@ class RunActivities:
             self.skip_steps,
             self.close_run,
             self.cancel_run,
+            self.cancel_workflow,
+            self.get_cancel_reason,
+            self.report,
+            self.count_jobs,
             self.next_batches,
             self.open_shards,
             self.close_shard,
@@ -165,7 +196,10 @@ class RunActivities:
         """
         owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
-            return _run_view(await run_service.adopt_run(conn, UUID(request.run_id), owner))
+            run = await run_service.adopt_run(conn, UUID(request.run_id), owner)
+            view, step_ids = _run_view(run), [step.step_id for step in run.steps]
+            view.counts = await job_counts.count_jobs(conn, run.workspace_id, run.run_id, step_ids)
+        return view
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
@@ -234,6 +268,38 @@ class RunActivities:
                 await cancel.cancel_run(conn, run.workspace_id, run.run_id, audit)
 
     @activity.defn
+    async def report(self, request: ReportInput) -> None:
+        """Add a green or red row to the timeline, which does not show the summaries of local activities."""
+        if request.is_failure:
+            raise ApplicationError(request.text, type=RUN_FAILED, category=ApplicationErrorCategory.BENIGN)
+
+    @activity.defn
+    async def get_cancel_reason(self, request: CancelReasonInput) -> str:
+        async with self._transaction() as conn:
+            given = await run_service.find_cancel_reason(
+                conn, UUID(request.workspace_id), UUID(request.run_id)
+            )
+        return _to_plain_text(given or "no reason was recorded")
+
+    @activity.defn
+    async def cancel_workflow(self, reason: str) -> None:
+        """Ask Temporal to cancel the calling workflow, whose run was cancelled.
+
+        A workflow can end as cancelled only after such a request, and cannot send one to itself.
+        """
+        info = activity.info()
+        handle = activity.client().get_workflow_handle(str(info.workflow_id), run_id=info.workflow_run_id)
+        await handle.cancel(reason=reason)
+
+    @activity.defn
+    async def count_jobs(self, request: CountJobsInput) -> list[JobCount]:
+        """Count the ended jobs and the retries of steps, by outcome and reason."""
+        async with self._transaction() as conn:
+            return await job_counts.count_jobs(
+                conn, UUID(request.workspace_id), UUID(request.run_id), request.step_ids
+            )
+
+    @activity.defn
     async def next_batches(self, request: dispatch.DispatchRequest) -> NextBatchesResult:
         """Group the jobs that are due into batches, for the workflow to send to scan workers.
 
@@ -247,6 +313,7 @@ class RunActivities:
             batches=[self._batch_view(batch, request.workspace_id) for batch in batches.dispatches],
             steps=batches.steps,
             worker_slots=batches.worker_slots,
+            blocked_reason=_to_plain_text(batches.blocked_reason or ""),
         )
 
     def _batch_view(self, batch: dispatch.Dispatch, workspace_id: UUID) -> BatchView:
@@ -277,6 +344,11 @@ class RunActivities:
     async def close_shard(self, ref: ShardRef) -> None:
         async with self._transaction() as conn:
             await shards.close_shard(conn, ref.workflow_id)
+
+
+def _to_plain_text(text: str) -> str:
+    """Redact and shorten a tenant's text, and remove the markup that Temporal's UI would render."""
+    return re.sub(r"[`<>\[\]\s]+", " ", scrub_text(text))[:MAX_REASON_CHARS]
 
 
 def _run_view(run: run_service.RunState) -> RunView:

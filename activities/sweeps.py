@@ -7,7 +7,7 @@ row that still fails is left for the next sweep.
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
@@ -17,7 +17,7 @@ from uuid import UUID
 import asyncpg
 import structlog
 from temporalio import activity
-from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from activities.failures import translate_errors
@@ -30,7 +30,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.integrations import deliveries
 from runlane.knowledge import maintenance as knowledge
-from runlane.maintenance import purge, recovery, retention, workers
+from runlane.maintenance import purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.inventory import staleness
@@ -45,7 +45,6 @@ PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
 PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
 FINALIZE_BATCH_SIZE: Final = 16  # The same number that a run workflow finalizes at once.
-MAX_CONCURRENT_DESCRIBES: Final = 8
 
 ResultT = TypeVar("ResultT")
 PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
@@ -210,37 +209,31 @@ class SweepActivities:
         return result
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
-        """Start a new Temporal workflow for each unfinished scan run whose workflow is no longer running.
+        """Start a new Temporal workflow for each unfinished scan run whose workflow is missing or stuck.
 
         The run keeps its existing jobs.
         """
         async with self._pool.acquire() as conn:
             found = await recovery.find_open_runs(conn, _parse_cursor(cursor), PAGE_SIZE)
-        if not found:
-            return SweepPartResult()
-        query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
-        running = {workflow.id async for workflow in self._temporal.list_workflows(query, page_size=1000)}
-        unlisted = [run_id for run_id in found if names.run_workflow_id(run_id) not in running]
-        semaphore = asyncio.Semaphore(MAX_CONCURRENT_DESCRIBES)
-        states = await asyncio.gather(*(self._has_workflow(run_id, semaphore) for run_id in unlisted))
-        lost = [run_id for run_id, is_running in zip(unlisted, states, strict=True) if not is_running]
-        started, failed = await self._apply(lost, recovery.restart_runs)
-        return _page_result(found, SweepCounts(len(found), len(started), failed))
-
-    async def _has_workflow(self, run_id: UUID, semaphore: asyncio.Semaphore) -> bool:
-        handle = self._temporal.get_workflow_handle(names.run_workflow_id(run_id))
         try:
-            async with semaphore:
-                described = await handle.describe()
+            if not cursor:
+                await self._terminate_stuck_workflows(except_for=set(found))
+            problems = await workflow_health.find_problems(self._temporal, found)
         except RPCError as error:
-            if error.status is RPCStatusCode.NOT_FOUND:
-                return False
             raise Unavailable(
                 "Temporal is unavailable. Check that the Temporal server is running."
             ) from error
-        except ValueError:
-            return True  # A status unknown to this SDK version: the workflow exists and is not closed.
-        return described.status is WorkflowExecutionStatus.RUNNING
+        lost = [run_id for run_id, problem in problems.items() if problem.needs_new_workflow]
+        started, failed = await self._apply(lost, recovery.restart_runs)
+        return _page_result(found, SweepCounts(len(found), len(started), failed))
+
+    async def _terminate_stuck_workflows(self, except_for: set[UUID]) -> None:
+        """End stuck workflows that nothing will replace, such as that of a run that was then cancelled."""
+        query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
+        async for workflow in self._temporal.list_workflows(query, page_size=PAGE_SIZE):
+            with suppress(ValueError):  # Runlane did not start a workflow with another form of id.
+                if (run_id := UUID(workflow.id.removeprefix(names.RUN_PREFIX))) not in except_for:
+                    await workflow_health.terminate_if_stuck(self._temporal, run_id)
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
         """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.

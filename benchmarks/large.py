@@ -15,7 +15,8 @@ from uuid import UUID
 
 import httpx2
 from redis.asyncio import Redis
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowFailureError
+from temporalio.exceptions import CancelledError
 
 from benchmarks import cpu, growth, large_bus, memory, registry
 from benchmarks.cost import wait_until_drained
@@ -290,7 +291,11 @@ def _release_held_job(worker_id: UUID, dispatch_id: UUID) -> None:
 
 async def _wait_until_idle(pool: Pool, client: Client, run_id: UUID) -> float:
     """Wait for the run to end, then return the seconds until operations and lanes have drained."""
-    await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
+    try:
+        await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
+    except WorkflowFailureError as error:
+        if not isinstance(error.cause, CancelledError):
+            raise
     ended = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
         while await conn.fetchval(_HAS_BACKGROUND_WORK):  # noqa: ASYNC110  # polling

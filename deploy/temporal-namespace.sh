@@ -17,7 +17,7 @@ until present=$(temporal operator search-attribute list --namespace "$namespace"
     [ "$tries" -lt 60 ] || exit 1
     sleep 1
 done
-for attribute in WorkspaceId:Keyword ProjectId:Keyword RunKind:Keyword RunStatus:Keyword Tools:KeywordList; do
+for attribute in WorkspaceId:Keyword ProjectId:Keyword RunKind:Keyword RunStatus:Keyword Tools:KeywordList JobRetries:Int; do
     name=${attribute%%:*}
     if ! printf '%s\n' "$present" | grep -qw "$name"; then
         temporal operator search-attribute create --namespace "$namespace" --name "$name" --type "${attribute##*:}"

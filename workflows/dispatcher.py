@@ -7,7 +7,7 @@ quick succession, that activity waits briefly for more of them.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -32,6 +32,7 @@ with workflow.unsafe.imports_passed_through():
 # Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
+    from workflows.progress import Progress, to_summary
 
 MIN_WINDOW: Final = 16
 """The fewest concurrent batches that a step is allowed, however few slots its workers have."""
@@ -73,13 +74,15 @@ class Dispatcher:
 
     def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
         self.changed = False
+        self.progress = Progress()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._task_error: BaseException | None = None
         self._run = run
         self._limits = limits
         self._running: dict[str, RunningBatch] = {}
         self._ended: list[EndedBatch] = []
         self._sizes: dict[str, int] = {}
         self._windows: dict[str, int] = {}
-        """By step. Histories that were recorded before dispatch calls reported worker slots have none."""
         self._finalizing = 0
         self._calls = 0
         self._started = 0
@@ -102,6 +105,24 @@ class Dispatcher:
         """Whether no batch is running or waiting for its results to be recorded."""
         return not self._running and not self._ended and not self._finalizing
 
+    def start_task(self, coroutine: Coroutine[object, object, None]) -> None:
+        """Run a background task. If it fails, `wait` or `stop` raises its error in the workflow."""
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            self._task_error = self._task_error or task.exception()
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float | None, summary: str) -> None:
+        await workflow.wait_condition(
+            lambda: condition() or self._task_error is not None, timeout=timeout_s, timeout_summary=summary
+        )
+        if self._task_error is not None:
+            raise self._task_error
+
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
         """Select due jobs of the given scan steps, and start an activity for each batch of them.
 
@@ -111,6 +132,7 @@ class Dispatcher:
         self.changed = False
         self._ended_since_dispatch = 0
         self._calls += 1
+        is_merging = bool(self._ended or self._finalizing)
         info = workflow.info()
         request = DispatchRequest(
             run_id=UUID(self._run.run_id),
@@ -126,9 +148,11 @@ class Dispatcher:
         result: NextBatchesResult = await workflow.execute_local_activity_method(
             RunActivities.next_batches,
             request,
-            summary=f"Select jobs for {', '.join(step_ids)}",
+            summary=to_summary(f"Select jobs for {', '.join(step_ids)}"),
             **policies.TRANSACTION,
         )
+        # Jobs that are being merged, such as those of an import, count as unfinished but need no worker.
+        self.progress.blocked_reason = "" if is_merging else result.blocked_reason
         for batch in result.batches:
             self._start(batch)
         self._backlogged_steps = frozenset(step.step_id for step in result.steps if step.has_more)
@@ -172,7 +196,7 @@ class Dispatcher:
             priority=Priority(
                 priority_key=batch.priority + 1, fairness_key=batch.fairness_key or self._run.run_id
             ),
-            summary=f"{batch.step_id}: {batch.tool_id} × {batch.size}",
+            summary=f"{batch.step_id}: {batch.size} {batch.tool_id} {'job' if batch.size == 1 else 'jobs'}",
         )
         self._running[batch.dispatch_id] = RunningBatch(batch, handle)
         handle.add_done_callback(lambda _: self._on_batch_done(batch.dispatch_id))
@@ -233,14 +257,15 @@ class Dispatcher:
             self._finalizing += len(group)
             result = await self._finalize(group)
             self._finalizing -= len(group)
+            self.progress.add(result.counts)
             if result.retry:
                 self._finalizing += len(result.retry)
-                asyncio.create_task(self._requeue(result))  # noqa: RUF006  # counted in _finalizing
+                self.start_task(self._requeue(result))
             self.changed = True
 
     async def _wait_for_larger_group(self) -> None:
         """Give batches that are about to end the chance to share the next result activity."""
-        if self._may_group_grow() and workflow.patched("group-results"):
+        if self._may_group_grow():
             with suppress(TimeoutError):
                 await workflow.wait_condition(
                     lambda: not self._may_group_grow(),
@@ -304,10 +329,11 @@ class Dispatcher:
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
         timeout = max(0.05, min(delays)) if delays else None
+        waiting = [item.step_id for item in work if item.next_due_s is not None]
+        states = [f"{s} has {jobs}" for s in waiting if (jobs := self.progress.describe_jobs(s))]
+        summary = "Wait for jobs to become due" + (f": {'; '.join(states)}" if states else "")
         try:
-            await workflow.wait_condition(
-                lambda: self.changed, timeout=timeout, timeout_summary="Wait for jobs to become due"
-            )
+            await self._wait_until(lambda: self.changed, timeout, to_summary(summary))
         except TimeoutError:
             self.changed = True
 
@@ -320,10 +346,10 @@ class Dispatcher:
         for running in self._running.values():
             running.handle.cancel()
         try:
-            await workflow.wait_condition(
+            await self._wait_until(
                 lambda: self.is_idle,
-                timeout=policies.CANCEL_WAIT,
-                timeout_summary="Wait for cancelled batches to stop",
+                policies.CANCEL_WAIT.total_seconds(),
+                "Wait for cancelled batches to stop",
             )
         except TimeoutError:
             workflow.logger.warning("batches_still_stopping")

@@ -10,7 +10,5 @@ To change a workflow's commands:
 from collections.abc import Mapping
 from typing import Final
 
-PATCHES: Final[Mapping[str, str]] = {
-    "group-results": "0.1.0: results wait briefly for those of other batches that are about to end",
-}
+PATCHES: Final[Mapping[str, str]] = {}
 """Maps each patch id to `"<version>: <description of the change>"`."""

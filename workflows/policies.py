@@ -24,6 +24,10 @@ TRANSACTION: LocalOptions = {
 }
 """Options for short database transactions, which run locally and retry until PostgreSQL is available."""
 
+REPORT_TIMEOUT = timedelta(seconds=5)
+REPORT_RETRY = RetryPolicy(maximum_attempts=1)
+"""A report only labels the timeline, which scheduling it already does."""
+
 ADMIT_START_TO_CLOSE = timedelta(minutes=10)
 ADMIT_HEARTBEAT = timedelta(seconds=10)
 """The time until another worker resumes interrupted job creation from the step's cursor."""

@@ -6,19 +6,27 @@ workflow can resume from any stored state, so the same code starts, restarts and
 """
 
 import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NoReturn
 from uuid import UUID
 
 from temporalio import workflow
 from temporalio.common import SearchAttributeKey
+from temporalio.exceptions import ActivityError, ApplicationError, ChildWorkflowError, is_cancelled_exception
 
 with workflow.unsafe.imports_passed_through():
+    from activities.failures import RUN_FAILED
     from activities.runs import (
         AdoptInput,
+        CancelReasonInput,
         CloseRunInput,
+        CountJobsInput,
         NextBatchesResult,
         OpenShardsInput,
+        ReportInput,
         RunActivities,
         RunRef,
         RunView,
@@ -31,16 +39,21 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.states import RUNS, RunStatus, RunVerb, StepStatus
     from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
-    from workflows.shard import ShardInput, StepShard
+    from workflows.shard import ShardInput, ShardResult, StepShard
 
 # Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from runlane.core.config import DispatchLimits
     from workflows import policies
     from workflows.dispatcher import Dispatcher, RunIdentity
+    from workflows.progress import to_summary
 
 RUN_STATUS = SearchAttributeKey.for_keyword(names.SA_RUN_STATUS)
 TOOLS = SearchAttributeKey.for_keyword_list(names.SA_TOOLS)
+JOB_RETRIES = SearchAttributeKey.for_int(names.SA_JOB_RETRIES)
+
+MAX_REPORTED_BLOCKED_REASONS = 10
+"""Limits the growth of the history. The details always have the current reason."""
 
 
 @dataclass
@@ -48,14 +61,17 @@ class RunInput:
     run_id: str
     workspace_id: str
     limits: DispatchLimits = field(default_factory=DispatchLimits)
+    scan: str = ""
+    """The definition and its first targets, for readers of Temporal's UI."""
 
 
 @dataclass
 class RunOutcome:
-    """The final `RunStatus` of a run."""
+    """The result of a completed run, with a description of each step's jobs."""
 
     run_id: str
     status: str
+    steps: list[str] = field(default_factory=list)
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)
@@ -67,28 +83,47 @@ class RunWorkflow:
         self._request = request
         self._identity = RunIdentity(request.run_id, request.workspace_id, workflow.info().run_id)
         self._dispatcher = Dispatcher(self._identity, request.limits)
+        self._progress = self._dispatcher.progress
         self._steps: dict[str, Step] = {}
         self._shards: set[str] = set()
         self._admitting: set[str] = set()
         self._status = ""
+        self._shown = ("", 0)
+        self._reports: list[workflow.ActivityHandle[None]] = []
+        self._reported_reasons: set[str] = set()
         self._is_closed = False
         self._nudged = False
 
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
-        """Drive the run to its end. Cancelling the workflow also cancels the run in the database."""
-        self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
+        """Drive the run to its end, and end as the run did: completed, failed or cancelled.
+
+        Cancelling the workflow also cancels the run in the database.
+
+        Raises:
+            ApplicationError: `run.failed`, which names the failed steps and their reasons.
+        """
+        self._dispatcher.start_task(self._dispatcher.finalize_forever())
         try:
             await self._load()
             while not self._is_closed:
                 await self._iterate()
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, ActivityError, ChildWorkflowError) as error:
+            if not is_cancelled_exception(error):
+                raise
             await self._cancel_run()
-            await self._stop()
-            raise
+            await self._resync()
         await self._stop()
-        workflow.upsert_search_attributes([RUN_STATUS.value_set(self._status)])
-        return RunOutcome(request.run_id, self._status)
+        if self._status == RunStatus.CANCELLED:
+            await self._end_as_cancelled()
+        self._show_progress()
+        await self._wait_for_reports()
+        steps = [self._progress.describe_step(step) for step in self._steps.values()]
+        if self._status == RunStatus.FAILED:
+            failed = [step for step in self._steps.values() if step.status is StepStatus.FAILED]
+            message = " ".join(map(self._progress.describe_step, failed))
+            raise ApplicationError(message, steps, type=RUN_FAILED, non_retryable=True)
+        return RunOutcome(request.run_id, self._status, steps)
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
@@ -115,6 +150,8 @@ class RunWorkflow:
         if await self._close_finished(work):
             return
         await self._open_shards(work)
+        self._report_blocked_reason(self._progress.blocked_reason)
+        self._show_progress()
         await self._dispatcher.wait(work.steps)
 
     async def _load(self) -> None:
@@ -125,8 +162,8 @@ class RunWorkflow:
         )
         self._apply_state(view)
         self._dispatcher.abandon(view.orphans, BatchEnding.RELEASED)
-        tools = sorted({step.tool_id for step in view.steps})
-        workflow.upsert_search_attributes([TOOLS.value_set(tools), RUN_STATUS.value_set(view.status)])
+        self._progress.counts = view.counts
+        self._show_progress()
 
     async def _resync(self) -> None:
         self._nudged = False
@@ -141,7 +178,6 @@ class RunWorkflow:
         self._steps = {step.step_id: step for step in view.steps}
         self._status = view.status
         self._is_closed = view.is_closed
-        self._show_steps()
 
     def _ref(self) -> RunRef:
         return RunRef(self._request.run_id, workflow.info().workflow_id)
@@ -164,7 +200,7 @@ class RunWorkflow:
                 summary=f"Create jobs for step {step_id}",
                 **policies.TRANSACTION,
             )
-            self._steps[step_id] = replace(step, is_admitted=admitted.is_done)
+            self._record_admission(step_id, admitted)
             if not admitted.is_done:
                 self._admit_rest(step_id)
 
@@ -184,9 +220,14 @@ class RunWorkflow:
     def _on_admitted(self, step_id: str, ended: asyncio.Task[AdmissionResult]) -> None:
         self._admitting.discard(step_id)
         if not ended.cancelled() and ended.exception() is None:
-            step = self._steps[step_id]
-            self._steps[step_id] = replace(step, is_admitted=step.is_admitted or ended.result().is_done)
+            self._record_admission(step_id, ended.result())
         self._dispatcher.changed = True
+
+    def _record_admission(self, step_id: str, admitted: AdmissionResult) -> None:
+        step = self._steps[step_id]
+        if not step.is_admitted:
+            total = step.jobs_total + admitted.jobs
+            self._steps[step_id] = replace(step, is_admitted=admitted.is_done, jobs_total=total)
 
     async def _close_finished(self, work: NextBatchesResult) -> bool:
         """Close steps whose jobs have all ended, and start or skip the steps that depend on them.
@@ -196,6 +237,7 @@ class RunWorkflow:
         is_live = {item.step_id: item.is_live for item in work.steps}
         finished = [s for s in self._running() if self._steps[s].is_admitted and not is_live.get(s, True)]
         for step_id in finished:
+            await self._count_jobs([step_id])
             status = await workflow.execute_local_activity_method(
                 RunActivities.close_step,
                 StepRef(self._request.run_id, step_id),
@@ -229,7 +271,7 @@ class RunWorkflow:
         await workflow.execute_local_activity_method(
             RunActivities.skip_steps,
             SkipStepsInput(self._request.run_id, step_ids),
-            summary=f"Skip steps: {', '.join(step_ids)}",
+            summary=to_summary(f"Skip steps: {', '.join(step_ids)}"),
             **policies.TRANSACTION,
         )
         for step_id in step_ids:
@@ -279,12 +321,11 @@ class RunWorkflow:
             parent_close_policy=workflow.ParentClosePolicy.TERMINATE,
             static_summary=f"Shard {number} of step {step_id}",
         )
-        handle.add_done_callback(lambda _: self._on_shard_done(workflow_id))
+        self._dispatcher.start_task(self._close_shard(workflow_id, handle))
 
-    def _on_shard_done(self, workflow_id: str) -> None:
-        asyncio.create_task(self._close_shard(workflow_id))  # noqa: RUF006  # tracked in _shards
-
-    async def _close_shard(self, workflow_id: str) -> None:
+    async def _close_shard(self, workflow_id: str, shard: Awaitable[ShardResult]) -> None:
+        with suppress(ChildWorkflowError):  # The recovery sweep releases the jobs of a terminated shard.
+            self._progress.add((await shard).counts)
         await workflow.execute_local_activity_method(
             RunActivities.close_shard, ShardRef(workflow_id), summary="Finish shard", **policies.TRANSACTION
         )
@@ -295,6 +336,27 @@ class RunWorkflow:
         await workflow.execute_local_activity_method(
             RunActivities.cancel_run, self._ref(), summary="Cancel run", **policies.TRANSACTION
         )
+
+    async def _end_as_cancelled(self) -> NoReturn:
+        await self._count_jobs(list(self._steps))
+        self._show_progress()
+        reason = await workflow.execute_local_activity_method(
+            RunActivities.get_cancel_reason,
+            CancelReasonInput(self._request.run_id, self._request.workspace_id),
+            summary="Read the reason for the cancellation",
+            **policies.TRANSACTION,
+        )
+        for step in self._steps.values():
+            if step.status is StepStatus.CANCELLED and step.jobs_total:
+                self._report(self._progress.describe_step(step))
+        self._report(f"Run cancelled: {reason}")
+        await self._wait_for_reports()
+        if workflow.cancellation_reason() is None:
+            await workflow.execute_local_activity_method(
+                RunActivities.cancel_workflow, reason, summary="Cancel workflow", **policies.TRANSACTION
+            )
+            await workflow.wait_condition(lambda: workflow.cancellation_reason() is not None)
+        raise asyncio.CancelledError
 
     async def _stop(self) -> None:
         """Stop this workflow's batches, then wait for its child workflows, which stop by themselves."""
@@ -310,8 +372,49 @@ class RunWorkflow:
 
     def _set_status(self, step_id: str, status: StepStatus) -> None:
         self._steps[step_id] = replace(self._steps[step_id], status=status)
-        self._show_steps()
+        if status in (StepStatus.COMPLETED, StepStatus.FAILED, StepStatus.SKIPPED):
+            text = self._progress.describe_step(self._steps[step_id])
+            self._report(text, is_failure=status is StepStatus.FAILED)
 
-    def _show_steps(self) -> None:
-        rows = "\n".join(f"| {s.step_id} | {s.tool_id} | {s.status} |" for s in self._steps.values())
-        workflow.set_current_details(f"| step | tool | status |\n|-|-|-|\n{rows}")
+    async def _count_jobs(self, step_ids: list[str]) -> None:
+        counts = await workflow.execute_local_activity_method(
+            RunActivities.count_jobs,
+            CountJobsInput(self._request.run_id, self._request.workspace_id, step_ids),
+            summary=to_summary(f"Count the jobs of {', '.join(step_ids)}"),
+            **policies.TRANSACTION,
+        )
+        self._progress.set_final(step_ids, counts)
+
+    def _report(self, text: str, *, is_failure: bool = False) -> None:
+        """Add a row to the timeline, without delaying the run."""
+        handle = workflow.start_activity_method(
+            RunActivities.report,
+            ReportInput(text, is_failure),
+            schedule_to_close_timeout=policies.REPORT_TIMEOUT,
+            retry_policy=policies.REPORT_RETRY,
+            summary=to_summary(text),
+        )
+        handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # Or asyncio logs it.
+        self._reports.append(handle)
+
+    def _report_blocked_reason(self, reason: str) -> None:
+        reported = self._reported_reasons
+        if reason and reason not in reported and len(reported) < MAX_REPORTED_BLOCKED_REASONS:
+            reported.add(reason)
+            self._report(f"Blocked: {reason}")
+
+    async def _wait_for_reports(self) -> None:
+        await workflow.wait_condition(lambda: all(report.done() for report in self._reports))
+
+    def _show_progress(self) -> None:
+        """Update the details and, if they have changed, the search attributes that Temporal's UI shows."""
+        if self._is_closed:
+            self._progress.blocked_reason = ""
+        workflow.set_current_details(self._progress.format_details(self._steps.values()))
+        retries = self._progress.retries
+        if self._shown != (self._status, retries):
+            self._shown = (self._status, retries)
+            tools = sorted({step.tool_id for step in self._steps.values()})
+            workflow.upsert_search_attributes(
+                [TOOLS.value_set(tools), RUN_STATUS.value_set(self._status), JOB_RETRIES.value_set(retries)]
+            )

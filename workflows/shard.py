@@ -4,7 +4,6 @@ A shard ends when none of its batches is running and it cannot start another. Jo
 retry are left for a later shard.
 """
 
-import asyncio
 from dataclasses import dataclass, field
 
 from temporalio import workflow
@@ -13,6 +12,7 @@ with workflow.unsafe.imports_passed_through():
     from activities.runs import RunActivities, RunRef
     from runlane.core import names
     from runlane.registry.jobs.finalization import BatchEnding
+    from runlane.registry.runs.job_counts import JobCount
 
 # Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
@@ -31,9 +31,10 @@ class ShardInput:
 
 @dataclass
 class ShardResult:
-    """The number of batches that a child workflow (shard) started."""
+    """The number of batches that a child workflow (shard) started, and the outcomes of their jobs."""
 
     batches: int
+    counts: list[JobCount] = field(default_factory=list)
 
 
 @workflow.defn(name=names.STEP_SHARD_WORKFLOW)
@@ -51,12 +52,14 @@ class StepShard:
 
         The workflow stops starting batches when it reaches its batch limit or no job is due.
         """
-        self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
+        self._dispatcher.start_task(self._dispatcher.finalize_forever())
         while not await self._iterate():
             pass
         if self._is_closed:
             await self._dispatcher.stop()
-        return ShardResult(request.limits.budget - self._dispatcher.budget_left)
+        return ShardResult(
+            request.limits.budget - self._dispatcher.budget_left, self._dispatcher.progress.counts
+        )
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:

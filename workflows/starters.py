@@ -42,7 +42,7 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLi
     """
     await client.start_workflow(
         RunWorkflow.run,
-        RunInput(str(run.run_id), str(run.workspace_id), limits),
+        RunInput(str(run.run_id), str(run.workspace_id), limits, run.summary),
         id=names.run_workflow_id(run.run_id),
         task_queue=names.CORE_QUEUE,
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,

@@ -44,6 +44,7 @@ from runlane.core.errors import Conflict, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
+from runlane.maintenance.workflow_health import explain_workflow
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import bulk, cancel, priority, queries, rerun
 from runlane.registry.runs.attempts import (
@@ -247,10 +248,11 @@ async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
 async def get_run_pending_reasons(
     access: ReadRuns, resources: AppResources, run_id: RunId, query: Annotated[StepQuery, Query()]
 ) -> RunDiagnosis:
-    """Explain why a run's jobs are pending, grouped by step and reason."""
+    """Explain why a run's jobs are pending, grouped by step and reason, and check its Temporal workflow."""
     async with resources.system_connection(access.workspace_id) as conn:
         found = await explain_run(conn, access.workspace_id, run_id, query.step)
-    return RunDiagnosis.model_validate(found)
+    problem = await explain_workflow(resources.temporal, run_id, found.status)
+    return RunDiagnosis.model_validate(found).model_copy(update={"workflow_problem": problem})
 
 
 @router.get("/operations")

@@ -67,6 +67,9 @@ class RunDiagnosis(ResponseModel):
     run_id: UUID
     status: RunStatus
     steps: list[StepDiagnosis]
+    workflow_problem: str | None = Field(
+        None, description="Why the run's Temporal workflow cannot progress or could not be checked."
+    )
 
 
 class BacklogEntry(ResponseModel):

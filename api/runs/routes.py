@@ -135,7 +135,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     responses=problems(NotFound, Conflict),
 )
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
-    """Resume a paused run. If its Temporal workflow was terminated, a new one is started. Safe to repeat."""
+    """Resume a paused run. A Temporal workflow that is missing or stuck is replaced. Safe to repeat."""
     audit = access.audit_context(get_reason(body))
     status = await start.resume_run(access.conn, access.workspace_id, run_id, audit)
     return RunRef(run_id=run_id, status=status)

@@ -27,6 +27,7 @@ from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
 from runlane.events import scrub_text
+from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -151,6 +152,7 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
     match command.kind:
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
+                await terminate_if_stuck(client, run.run_id)
                 to_start = RunToStart(run.run_id, run.workspace_id, scrub_text(run.summary), run.kind)
                 with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
                     await start_run_workflow(client, to_start, context.limits)

@@ -74,6 +74,7 @@ SA_PROJECT: Final = "ProjectId"
 SA_RUN_KIND: Final = "RunKind"
 SA_RUN_STATUS: Final = "RunStatus"
 SA_TOOLS: Final = "Tools"
+SA_JOB_RETRIES: Final = "JobRetries"
 
 # HTTP
 WORKER_INCARNATION_HEADER: Final = "X-Runlane-Incarnation"

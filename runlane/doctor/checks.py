@@ -13,7 +13,7 @@ from runlane.doctor.servers import (
     check_transactions,
     check_work_queue,
 )
-from runlane.doctor.temporal import check_sweeps, check_temporal
+from runlane.doctor.temporal import check_run_workflows, check_sweeps, check_temporal
 from runlane.settings import Settings
 
 Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
@@ -28,6 +28,7 @@ SERVER_CHECKS: tuple[Diagnostic, ...] = (
     check_s3,
     check_temporal,
     check_sweeps,
+    check_run_workflows,
 )
 
 

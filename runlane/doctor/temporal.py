@@ -23,9 +23,13 @@ from temporalio.service import RPCError
 
 from runlane import temporal
 from runlane.core.config import TemporalConfig
+from runlane.db.connection import open_connection
+from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
+from runlane.maintenance import recovery, workflow_health
 from runlane.maintenance.model import SWEEPS
+from runlane.registry.lifecycle.states import RunStatus
 from runlane.settings import Settings
 from workflows.sweep_schedules import SweepState, has_failed, read_schedule
 
@@ -45,6 +49,9 @@ ENQUEUE_DELAYS_S: Final = (0.15, 0.5, 1.5)
 BACKLOG_SIZE: Final = 12
 MAX_FAIR_POSITION: Final = 4
 """A fair server delivers the test task second; this allows some slack."""
+
+MAX_CHECKED_RUNS: Final = 500
+MAX_LISTED_RUNS: Final = 3
 
 _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"
 """Temporal serves this method to anyone, whereas the gateway requires a token."""
@@ -210,6 +217,32 @@ def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult
     if detail := " ".join(f"{label}: {', '.join(sweeps)}." for label, sweeps in problems.items() if sweeps):
         return CheckResult("sweeps", CheckLevel.WARN, detail)
     return CheckResult("sweeps", CheckLevel.OK, f"{len(states)} schedules")
+
+
+async def check_run_workflows(settings: Settings) -> list[CheckResult]:
+    """Check that the workflows of the oldest open runs can progress."""
+    name = "run workflows"
+    if not (settings.temporal_address and settings.database_system_url):
+        return []
+    try:
+        async with open_connection(settings.database_system_url) as conn:
+            runs = await recovery.list_open_runs(conn, MAX_CHECKED_RUNS)
+    except (*DRIVER_ERRORS, ValueError):
+        return []  # Reported by check_postgres.
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            client = await temporal.connect(settings.temporal, lazy=True)
+            problems = await workflow_health.find_problems(client, list(runs))
+    except (RPCError, RuntimeError, TimeoutError) as error:
+        return [CheckResult(name, CheckLevel.WARN, f"Not checked: {describe_error(error)}")]
+    texts = [
+        f"{run_id}: {problem.describe(run_id)}"
+        for run_id, problem in problems.items()
+        if problem is not workflow_health.MISSING or runs[run_id] is not RunStatus.ACCEPTED
+    ]
+    checked = f"the oldest {len(runs)}" if len(runs) == MAX_CHECKED_RUNS else len(runs)
+    detail = " ".join([f"{len(texts)} of {checked} open runs cannot progress.", *texts[:MAX_LISTED_RUNS]])
+    return [CheckResult(name, CheckLevel.FAIL if texts else CheckLevel.OK, detail)]
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:

@@ -11,6 +11,7 @@ SEARCH_ATTRIBUTES: Final[Mapping[str, str]] = {
     names.SA_RUN_KIND: "Keyword",
     names.SA_RUN_STATUS: "Keyword",
     names.SA_TOOLS: "KeywordList",
+    names.SA_JOB_RETRIES: "Int",
 }
 DYNAMIC_CONFIG: Final[Mapping[str, str]] = {
     # Otherwise fairness keys are silently ignored, and one busy workspace starves the others.

@@ -360,11 +360,19 @@ async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID
     return await query.fetch_values(conn, _FIND_OPEN_RUNS, after, limit)
 
 
+async def list_open_runs(conn: Connection, limit: int) -> dict[UUID, RunStatus]:
+    """Return the statuses of the oldest unfinished runs of all workspaces, by run id."""
+    runs = job_histories.c
+    oldest = select(runs.id, runs.status).where(runs.closed_at.is_(None)).order_by(runs.created_at)
+    rows = await query.fetch_records(conn, oldest.limit(limit))
+    return {run_id: RunStatus(status) for run_id, status in rows}
+
+
 async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Make sure that each unfinished scan run has a Temporal workflow, by queuing a request to start one.
 
-    The request is harmless if the workflow is already running. A run is skipped if it already has a queued
-    start request. Returns the ids of the runs for which a request was queued.
+    The request replaces a stuck workflow and leaves a healthy one alone. A run is skipped if it already has a
+    queued start request. Returns the ids of the runs for which a request was queued.
     """
     return await query.fetch_values(conn, _RESTART_RUNS, run_ids)
 

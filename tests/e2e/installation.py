@@ -35,6 +35,8 @@ from runlane.storage import Storage
 from runlane.worker import connect_temporal
 from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
+from tests.replay.description import describe
+from tests.support.registry.run_harness import wait_for_workflow
 
 log = structlog.get_logger(__name__)
 
@@ -140,12 +142,12 @@ class Installation:
         """Whether the run's workflow has asked for batches."""
         handle = self.temporal.get_workflow_handle(names.run_workflow_id(run_id))
         try:
-            summaries = [e.user_metadata.summary.data async for e in handle.fetch_history_events()]
+            history = await handle.fetch_history()
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
             return False
-        return any(summary.startswith(b'"Select jobs for') for summary in summaries)
+        return "local activity next_batches" in describe(history)
 
     async def is_claimed(self, run_id: UUID) -> bool:
         """Whether a job of the run was ever claimed."""
@@ -212,8 +214,7 @@ class Installation:
         return not await self.tools()
 
     async def wait_workflow_ended(self, run_id: UUID) -> None:
-        handle = self.temporal.get_workflow_handle(names.run_workflow_id(run_id))
-        await asyncio.wait_for(handle.result(), RUN_LIMIT_S)
+        await asyncio.wait_for(wait_for_workflow(self.temporal, run_id), RUN_LIMIT_S)
 
     async def command(self, *arguments: str) -> str:
         """Run a CLI command that must succeed, and return its output."""

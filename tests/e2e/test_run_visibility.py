@@ -103,8 +103,6 @@ async def test_history_events_have_summaries(installation: Installation, run_id:
     ]
     for child in children:
         events += await fetch_events(installation, child)
-    # The SDK offers no summary for the marker of a workflow patch.
-    events = [event for event in events if event.marker_recorded_event_attributes.marker_name != "core_patch"]
     summarized = [event for event in events if event.event_type in SUMMARIZED]
 
     assert children

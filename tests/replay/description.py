@@ -61,4 +61,4 @@ def _marker(event: HistoryEvent) -> str:
 
 def _summary(event: HistoryEvent) -> str:
     data = event.user_metadata.summary.data
-    return _VARIABLE.sub("N", json.loads(data)) if data else "without a summary"
+    return _VARIABLE.sub("N", json.loads(data).partition(":")[0]) if data else "without a summary"

@@ -5,6 +5,7 @@ from temporalio import workflow
 with workflow.unsafe.imports_passed_through():
     from runlane.core import names
     from workflows.run import RUN_STATUS, RunInput, RunOutcome, RunWorkflow
+    from workflows.shard import ShardInput, ShardResult, StepShard
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)
@@ -33,4 +34,18 @@ class PatchedRunWorkflow(RunWorkflow):
     async def run(self, request: RunInput) -> RunOutcome:
         if workflow.patched("planted"):
             await workflow.sleep(0.01, summary="planted")
+        return await super().run(request)
+
+
+@workflow.defn(name=names.STEP_SHARD_WORKFLOW)
+class ExtraCommandShard(StepShard):
+    """An unpatched extra command, which must break replay."""
+
+    @workflow.init
+    def __init__(self, request: ShardInput) -> None:
+        super().__init__(request)
+
+    @workflow.run
+    async def run(self, request: ShardInput) -> ShardResult:
+        await workflow.sleep(0.01)
         return await super().run(request)

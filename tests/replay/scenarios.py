@@ -4,7 +4,6 @@ possible.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -12,7 +11,6 @@ from typing import Final
 from uuid import UUID, uuid4
 
 import pytest
-from temporalio.client import WorkflowFailureError
 from temporalio.worker import Worker
 
 from activities.deliveries import DeliveryActivities, SenderResources
@@ -151,9 +149,7 @@ async def _cancelled_in_temporal(harness: RunHarness) -> ScenarioResult:
         await harness.handle(run_id).cancel()
         await harness.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", run_id)
         gate.open()
-        with suppress(WorkflowFailureError):
-            await harness.wait_for_result(run_id)
-        status = await harness.value("SELECT status FROM job_histories WHERE id = $1", run_id)
+        status = await harness.wait_for_result(run_id)
     return _run_result(run_id, status, "run_cancelled_in_temporal")
 
 

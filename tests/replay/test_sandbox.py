@@ -13,7 +13,7 @@ from tests.replay.sandbox import SANDBOX
 from tests.support.paths import ROOT
 from workflows.registration import WORKFLOWS
 
-DISPATCH_MODULES = {"workflows.dispatcher", "workflows.policies"}
+DISPATCH_MODULES = {"workflows.dispatcher", "workflows.progress", "workflows.policies"}
 SANDBOXED = {
     "RunWorkflow": DISPATCH_MODULES,
     "StepShard": DISPATCH_MODULES,

@@ -81,7 +81,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
         jobs = await list_jobs(access, validate(JobQuery, {"run": run_id, "limit": 5}))
         blocks.append(Table(jobs.items, JOB_COLUMNS, title="Latest jobs", more=Link("All jobs", jobs_path)))
     if outcome is None:
-        blocks.append(await _explain_waiting(context, run_id))
+        blocks += await _explain_waiting(context, run_id)
         actions = [f"{path}/priority", f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
     else:
         blocks.append(_explain_gaps(outcome))
@@ -151,7 +151,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     return Facts(facts)
 
 
-async def _explain_waiting(context: Context, run_id: UUID) -> Table:
+async def _explain_waiting(context: Context, run_id: UUID) -> list[Block]:
     diagnosis = await get_run_pending_reasons(context.access, context.resources, run_id, StepQuery(step=None))
     rows = [(step.step_id, group) for step in diagnosis.steps for group in step.groups if group.jobs]
     columns = [
@@ -159,7 +159,8 @@ async def _explain_waiting(context: Context, run_id: UUID) -> Table:
         Column("Jobs", lambda row: row[1].jobs, "xs"),
         Column("Reason", lambda row: sentence(row[1].explanation.text)),
     ]
-    return Table(rows, columns, title="Why jobs are waiting", wrap=True)
+    table = Table(rows, columns, title="Why jobs are waiting", wrap=True)
+    return [Notice(diagnosis.workflow_problem, "warn"), table] if diagnosis.workflow_problem else [table]
 
 
 @action("/runs/{run_id:uuid}/cancel", Scope.RUNS_WRITE, "Cancel run", "danger")

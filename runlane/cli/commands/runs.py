@@ -123,6 +123,10 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     """Show a run, its steps and what it did not scan."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, run)}")
+        if found["closed_at"] is None:
+            problem = client.get(f"{PATH}/{found['id']}/pending-reasons")["workflow_problem"]
+            reasons = [str(reason) for reason in (found["blocked_reason"], problem) if reason]
+            found["blocked_reason"] = ". ".join(reasons) or None
     if as_json:
         print_json(found)
         return
@@ -212,7 +216,7 @@ def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
 
 @app.command("resume")
 def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resume a paused run. If the run's Temporal workflow no longer exists, it is started again."""
+    """Resume a paused run. A Temporal workflow that is missing or stuck is replaced."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
@@ -321,6 +325,8 @@ def explain(
     if as_json:
         print_json(found)
     else:
+        if problem := found["workflow_problem"]:
+            print(escape_controls(problem), end="\n\n")
         print_rows(
             [row for each in get_field(found, "steps", list[Json]) for row in _reason_rows(each)],
             REASON_COLUMNS,

@@ -180,6 +180,7 @@ class DispatchResult:
     steps: list[StepBacklog] = field(default_factory=list)
     worker_slots: dict[str, int] = field(default_factory=dict)
     """The slots of the online workers of each step's toolset. Paused and closed steps are omitted."""
+    blocked_reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -553,7 +554,9 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
     reason = "; ".join(sorted(blocked)) or None
     if reason != stored_reason:
         await conn.execute(_SET_BLOCKED_REASON, call.run_id, reason)
-    return DispatchResult(is_closed=False, dispatches=dispatches, steps=steps, worker_slots=slots)
+    return DispatchResult(
+        is_closed=False, dispatches=dispatches, steps=steps, worker_slots=slots, blocked_reason=reason
+    )
 
 
 async def _create_dispatches(

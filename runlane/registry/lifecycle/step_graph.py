@@ -58,6 +58,7 @@ class Step:
     needs: tuple[str, ...] = ()
     tolerance: str | None = None
     is_admitted: bool = False
+    jobs_total: int = 0
 
 
 @dataclass(frozen=True, slots=True)

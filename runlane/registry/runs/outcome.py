@@ -28,7 +28,7 @@ from runlane.tools.outcomes import JobReason
 MAX_SUBJECTS: Final = 20
 _FOUND_LATE: Final = "found_late"
 
-_DESCRIPTIONS: Final[dict[str, str]] = {
+REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "The host did not respond",
     JobReason.UNRESOLVED: "The name did not resolve",
     JobReason.RATE_LIMITED: "The server limited the request rate",
@@ -169,14 +169,16 @@ async def get_run_outcome(
     for row in await conn.fetch(_GAPS, workspace_id, run_id, max_subjects):
         key = (row["step_id"], row["status"], row["reason"])
         if key not in gaps:
-            description = _DESCRIPTIONS.get(row["reason"]) or row["reason"].replace("_", " ").capitalize()
+            description = (
+                REASON_DESCRIPTIONS.get(row["reason"]) or row["reason"].replace("_", " ").capitalize()
+            )
             gaps[key] = CoverageGap(*key, description, row["jobs"], [])
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
     for step_id, jobs, names in await conn.fetch(_LATE_NAMES, workspace_id, run_id, max_subjects):
         key = (step_id, JobStatus.SKIPPED.value, _FOUND_LATE)
         subjects = [GapSubject(None, name, None) for name in names]
-        gaps[key] = CoverageGap(*key, _DESCRIPTIONS[_FOUND_LATE], jobs, subjects)
+        gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[_FOUND_LATE], jobs, subjects)
     return RunOutcome(_warning(run), list(gaps.values()), run["rejected_records"])
 
 

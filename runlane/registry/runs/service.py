@@ -286,6 +286,16 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
     return run.status
 
 
+async def find_cancel_reason(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
+    """Return the reason that a user gave for the latest cancellation of the run's jobs, if any."""
+    cancelled = select(jobs.c.reason).filter_by(workspace_id=workspace_id, run_id=run_id)
+    cancelled = cancelled.where(jobs.c.completed_at.is_not(None), status_in(jobs, JobStatus.CANCELLED))
+    reason: str | None = await query.fetch_value(
+        conn, cancelled.order_by(jobs.c.completed_at.desc()).limit(1)
+    )
+    return reason
+
+
 def _is_live_job(run_id: UUID) -> query.Condition:
     return and_(jobs.c.run_id == run_id, jobs.c.completed_at.is_(None))
 

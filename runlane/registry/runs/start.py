@@ -234,7 +234,7 @@ async def open_root_steps(
 
 
 async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> RunStatus:
-    """Unpause a run and restart its workflow if it is not running. Safe to repeat.
+    """Unpause a run and replace its workflow if it is missing or stuck. Safe to repeat.
 
     Raises:
         NotFound: `run.not_found`.

@@ -14,6 +14,7 @@ from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.db.migrate import seed_tools
 from runlane.projects.membership import AffectedAsset, apply_asset_changes
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.service import close_run, close_step
@@ -177,6 +178,7 @@ async def test_command_imports_files_without_a_scan_worker(
 ) -> None:
     ports = json_lines(*({"ip": f"10.1.0.{number}", "port": 80} for number in range(60)))
     files = {"bad.jsonl": ports + b"{", "scan.xml": NMAP_XML, "empty": b"", "ports.jsonl": ports}
+    await seed_tools(api.pool, enable_noop=False)  # An empty file is recorded under this tool.
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
     async with served(api.app) as url, run_core_services(api.settings):

@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
-from temporalio.client import WorkflowFailureError
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.bus.audit import AuditContext, StepIdentity
@@ -267,8 +266,7 @@ async def test_cancelling_the_workflow_before_it_starts_cancels_the_run(
     await idle_harness.handle(run_id).cancel()
 
     async with idle_harness.workers():
-        with pytest.raises(WorkflowFailureError):
-            await idle_harness.wait_for_result(run_id)
+        assert await idle_harness.wait_for_result(run_id) == "cancelled"
 
     assert await idle_harness.value("SELECT status FROM job_histories") == "cancelled"
     assert await idle_harness.count_jobs(run_id) == {"cancelled": 2}

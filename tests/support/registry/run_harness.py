@@ -11,9 +11,11 @@ import asyncpg
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType
 from temporalio.api.workflowservice.v1 import ResetWorkflowExecutionRequest
-from temporalio.client import Client, WorkflowHandle
+from temporalio.client import Client, WorkflowFailureError, WorkflowHandle
+from temporalio.exceptions import ApplicationError, CancelledError
 from temporalio.worker import Worker
 
+from activities.failures import RUN_FAILED
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from lanes.relays.commands import relay_once
@@ -46,6 +48,19 @@ def graph(tool_id: str = "noop", /, **steps: list[str]) -> Definition:
     """Build a single-tool definition. Each keyword maps a step id to its dependencies."""
     jobs = {step: {"run": tool_id, "needs": needs} for step, needs in steps.items()}
     return parse_definition({"name": "test", "jobs": jobs})
+
+
+async def wait_for_workflow(client: Client, run_id: UUID) -> str:
+    """Wait for a run's workflow, and return the run status that its ending stands for."""
+    try:
+        await client.get_workflow_handle(names.run_workflow_id(run_id)).result()
+    except WorkflowFailureError as error:
+        if isinstance(error.cause, CancelledError):
+            return "cancelled"
+        if isinstance(error.cause, ApplicationError) and error.cause.type == RUN_FAILED:
+            return "failed"
+        raise
+    return "completed"
 
 
 class Gate:
@@ -153,8 +168,7 @@ class RunHarness:
 
     async def wait_for_result(self, run_id: UUID) -> str:
         """Wait for the run's workflow to finish and return its status."""
-        outcome = await asyncio.wait_for(self.handle(run_id).result(), WAIT_S)
-        return outcome.status
+        return await asyncio.wait_for(wait_for_workflow(self.temporal, run_id), WAIT_S)
 
     async def cancel(self, run_id: UUID) -> CancelResult:
         """Cancel a run and nudge its workflows."""

@@ -263,7 +263,7 @@ def test_temporal_has_the_same_settings_embedded_and_in_compose() -> None:
 def test_search_attributes_are_the_same_embedded_and_in_compose() -> None:
     script = (ROOT / "deploy" / "temporal-namespace.sh").read_text()
 
-    assert dict(re.findall(r"(\w+):(Keyword\w*)", script)) == dict(SEARCH_ATTRIBUTES)
+    assert dict(re.findall(r"(\w+):(Keyword\w*|Int)", script)) == dict(SEARCH_ATTRIBUTES)
 
 
 def test_the_image_has_the_tested_versions_and_none_of_the_embedded_servers() -> None:

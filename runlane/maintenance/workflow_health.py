@@ -1,0 +1,173 @@
+"""Detection and termination of run workflows that cannot progress.
+
+Temporal retries a failing workflow task forever and lists its workflow as running. A new workflow has no
+history to replay, and adopts the run from its rows.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final
+from uuid import UUID
+
+from google.protobuf.timestamp_pb2 import Timestamp
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.enums.v1 import (
+    PendingWorkflowTaskState,
+    WorkflowExecutionStatus,
+    WorkflowTaskFailedCause,
+)
+from temporalio.api.workflowservice.v1 import (
+    DescribeWorkflowExecutionRequest,
+    DescribeWorkflowExecutionResponse,
+    GetWorkflowExecutionHistoryReverseRequest,
+)
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+
+from runlane.core import names
+from runlane.registry.lifecycle.states import RUNS, RunStatus
+
+MAX_FAILURES: Final = 3
+"""Consecutive failures that count as a problem. Fewer also happen on a busy or restarting worker."""
+MAX_TASK_WAIT: Final = timedelta(minutes=1)
+CLOSE_GRACE: Final = timedelta(seconds=10)
+"""A workflow that ended this recently may have closed its run after the caller read the run."""
+EXPLAIN_TIMEOUT_S: Final = 3.0
+MAX_CONCURRENT_CHECKS: Final = 8
+_RECENT_EVENTS: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowProblem:
+    """The reason why a run's workflow cannot progress. Tenants read it, so it quotes no error message."""
+
+    cause: str
+    remedy: str = ""
+    """Empty if the remedy is a new workflow."""
+    stuck_execution: str = ""
+    """The Temporal run id of the workflow that must be terminated first."""
+
+    @property
+    def needs_new_workflow(self) -> bool:
+        return not self.remedy
+
+    def describe(self, run_id: UUID) -> str:
+        replace = f"Replace it with `runlane run resume {run_id}`, or wait a minute for the recovery sweep."
+        return f"The run's workflow {self.cause}. {self.remedy or replace}"
+
+
+MISSING: Final = WorkflowProblem("does not exist in Temporal")
+
+
+async def find_problem(client: Client, run_id: UUID) -> WorkflowProblem | None:
+    """Check the workflow and the shards of an open run. Raises `RPCError` if Temporal is unavailable."""
+    workflow = await _describe(client, names.run_workflow_id(run_id))
+    if workflow is None:
+        return MISSING
+    info = workflow.workflow_execution_info
+    if info.status == WorkflowExecutionStatus.WORKFLOW_EXECUTION_STATUS_TERMINATED:
+        return WorkflowProblem("was terminated")
+    if info.HasField("close_time"):
+        return WorkflowProblem("ended before the run did") if _age(info.close_time) > CLOSE_GRACE else None
+    shards = [await _describe(client, child.workflow_id) for child in workflow.pending_children]
+    executions = [workflow, *filter(None, shards)]
+    for execution in executions:
+        if failure := await _find_task_failure(client, execution):
+            cause = failure if execution is workflow else f"has a shard that {failure}"
+            return WorkflowProblem(cause, stuck_execution=info.execution.run_id)
+    return next(filter(None, map(_find_worker_problem, executions)), None)
+
+
+async def find_problems(client: Client, run_ids: Sequence[UUID]) -> dict[UUID, WorkflowProblem]:
+    """Apply `find_problem` to several runs, and return the problems by run id."""
+    problems: dict[UUID, WorkflowProblem] = {}
+    for start in range(0, len(run_ids), MAX_CONCURRENT_CHECKS):
+        group = run_ids[start : start + MAX_CONCURRENT_CHECKS]
+        found = await asyncio.gather(*(find_problem(client, run_id) for run_id in group))
+        problems |= {run_id: problem for run_id, problem in zip(group, found, strict=True) if problem}
+    return problems
+
+
+async def explain_workflow(client: Client, run_id: UUID, status: RunStatus) -> str | None:
+    """Return why a run's workflow cannot progress or could not be checked, or None if it is healthy."""
+    if status in RUNS.terminal:
+        return None
+    try:
+        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
+            problem = await find_problem(client, run_id)
+    except (RPCError, RuntimeError, TimeoutError):  # A client that has never connected raises RuntimeError.
+        return "Temporal did not respond, so the run's workflow was not checked. Run `runlane doctor`."
+    is_starting = problem is MISSING and status is RunStatus.ACCEPTED
+    return None if problem is None or is_starting else problem.describe(run_id)
+
+
+async def terminate_if_stuck(client: Client, run_id: UUID) -> None:
+    """Terminate a run's workflow with its shards, if the tasks of one of them keep failing. Idempotent.
+
+    Raises:
+        RPCError: Temporal is unavailable.
+    """
+    problem = await find_problem(client, run_id)
+    if problem and problem.stuck_execution:
+        # Naming the execution protects a replacement that another process has just started.
+        handle = client.get_workflow_handle(names.run_workflow_id(run_id), run_id=problem.stuck_execution)
+        try:
+            await handle.terminate(reason=f"Runlane terminated this workflow because it {problem.cause}.")
+        except RPCError as error:
+            if error.status is not RPCStatusCode.NOT_FOUND:
+                raise
+
+
+async def _describe(client: Client, workflow_id: str) -> DescribeWorkflowExecutionResponse | None:
+    request = DescribeWorkflowExecutionRequest(
+        namespace=client.namespace, execution=WorkflowExecution(workflow_id=workflow_id)
+    )
+    try:
+        return await client.workflow_service.describe_workflow_execution(request, retry=True)
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return None
+
+
+async def _find_task_failure(client: Client, workflow: DescribeWorkflowExecutionResponse) -> str | None:
+    if not workflow.HasField("pending_workflow_task"):
+        return None
+    # Both counts are needed: a signal resets the task's attempt, and the history omits repeated attempts.
+    request = GetWorkflowExecutionHistoryReverseRequest(
+        namespace=client.namespace,
+        execution=workflow.workflow_execution_info.execution,
+        maximum_page_size=_RECENT_EVENTS,
+    )
+    response = await client.workflow_service.get_workflow_execution_history_reverse(request, retry=True)
+    causes = []
+    for event in response.history.events:
+        if event.HasField("workflow_task_completed_event_attributes"):
+            break
+        if event.HasField("workflow_task_failed_event_attributes"):
+            causes.append(event.workflow_task_failed_event_attributes.cause)
+    if WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_NON_DETERMINISTIC_ERROR in causes:
+        return "cannot be replayed by this version of Runlane (nondeterminism error)"
+    if max(len(causes), workflow.pending_workflow_task.attempt - 1) >= MAX_FAILURES:
+        return "keeps failing its workflow task (see the core worker's log)"
+    return None
+
+
+def _find_worker_problem(workflow: DescribeWorkflowExecutionResponse) -> WorkflowProblem | None:
+    task = workflow.pending_workflow_task
+    is_waiting = task.state == PendingWorkflowTaskState.PENDING_WORKFLOW_TASK_STATE_SCHEDULED
+    if is_waiting and _age(task.scheduled_time) > MAX_TASK_WAIT:
+        return WorkflowProblem("is waiting for a core worker", "Check that `runlane worker core` is running.")
+    for activity in workflow.pending_activities:  # A batch has only one attempt.
+        if activity.attempt > MAX_FAILURES:
+            return WorkflowProblem(
+                f"keeps retrying the activity {activity.activity_type.name}",
+                "Read its last failure in Temporal's UI, under Pending Activities.",
+            )
+    return None
+
+
+def _age(time: Timestamp) -> timedelta:
+    return datetime.now(UTC) - time.ToDatetime(UTC)

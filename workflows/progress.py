@@ -1,0 +1,61 @@
+"""The texts with which a run's workflows describe their progress in Temporal's UI."""
+
+from collections.abc import Collection, Iterable
+from textwrap import shorten
+from typing import Final
+
+from temporalio import workflow
+
+with workflow.unsafe.imports_passed_through():
+    from runlane.registry.lifecycle.states import StepStatus
+    from runlane.registry.lifecycle.step_graph import Step
+    from runlane.registry.runs.job_counts import RETRIED, JobCount, sum_counts
+
+MAX_SUMMARY_CHARS: Final = 200
+
+
+def to_summary(text: str) -> str:
+    """Shorten a text to a label for the timeline."""
+    return shorten(text, MAX_SUMMARY_CHARS, placeholder=" ...")
+
+
+class Progress:
+    """The job counts and the blocked reason that a workflow knows.
+
+    Each merge adds to the counts. Jobs also end without a merge, for example when they are cancelled, so the
+    database's counts replace a step's when it ends.
+    """
+
+    def __init__(self) -> None:
+        self.counts: list[JobCount] = []
+        self.blocked_reason = ""
+        self._final: set[str] = set()
+
+    @property
+    def retries(self) -> int:
+        return sum(item.count for item in self.counts if item.outcome == RETRIED)
+
+    def add(self, counts: Iterable[JobCount]) -> None:
+        # The result of a merge or shard can arrive after its jobs were counted in the database.
+        self.counts = sum_counts([*self.counts, *(c for c in counts if c.step_id not in self._final)])
+
+    def set_final(self, step_ids: Collection[str], counts: Iterable[JobCount]) -> None:
+        self._final.update(step_ids)
+        self.counts = sum_counts([*(c for c in self.counts if c.step_id not in step_ids), *counts])
+
+    def describe_jobs(self, step_id: str) -> str:
+        """Return a text such as "3 completed, 1 retry (the tool failed)", or "" if there are no counts."""
+        return ", ".join(item.describe() for item in self.counts if item.step_id == step_id)
+
+    def describe_step(self, step: Step) -> str:
+        jobs = self.describe_jobs(step.step_id)
+        return f"Step {step.step_id} ({step.tool_id}) {step.status}." + (f" Jobs: {jobs}." if jobs else "")
+
+    def format_details(self, steps: Iterable[Step]) -> str:
+        """Return the blocked reason and a list of the steps, as Markdown."""
+        lines = [f"**Blocked:** `{self.blocked_reason}`", ""] if self.blocked_reason else []
+        for step in steps:
+            ended = sum(c.count for c in self.counts if c.step_id == step.step_id and c.outcome != RETRIED)
+            left = step.jobs_total - ended if step.status is StepStatus.RUNNING else 0
+            lines.append(f"- {self.describe_step(step)}" + (f" Jobs left: {left:,}." if left > 0 else ""))
+        return "\n".join(lines)
