@@ -218,7 +218,9 @@ services:
     healthcheck:
       disable: true
     restart: on-failure
-    environment: *addresses
+    environment:
+      <<: *addresses
+      RUNLANE_ENABLE_NOOP_TOOL: ${RUNLANE_ENABLE_NOOP_TOOL:-false}
     secrets: [runlane_database_url, runlane_database_system_url, runlane_s3_access_key, runlane_s3_secret_key]
     depends_on:
       postgres:

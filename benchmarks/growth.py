@@ -198,7 +198,7 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
         owner_url = database_url(stack.urls.database_owner, name)
         await upgrade(owner_url)
         pool = await open_pool(database_url(stack.urls.database_system, name), size=2, name="bench")
-        await seed_tools(pool)
+        await seed_tools(pool, enable_noop=True)
         yield owner_url, pool
         await pool.close()
     finally:

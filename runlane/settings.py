@@ -300,6 +300,11 @@ class Settings(BaseSettings):
     container_pull_images: bool = Field(False, description="Whether to pull allowed images that are missing.")
 
     # Job dispatch
+    enable_noop_tool: bool = Field(
+        False,
+        description="Whether runs may use noop, a tool for tests that can hang or flood a scan worker. "
+        "`runlane migrate` and `runlane up` apply it to the whole installation.",
+    )
     dispatch_max_in_flight: int = Field(
         64,
         ge=1,

@@ -234,7 +234,7 @@ async def template(stack: Stack) -> str:
     await admin.close()
     await upgrade(database_url(stack.urls.database_owner, TEMPLATE))
     pool = await open_pool(database_url(stack.urls.database_system, TEMPLATE), size=1)
-    await seed_tools(pool)
+    await seed_tools(pool, enable_noop=True)
     await pool.close()
     return TEMPLATE
 

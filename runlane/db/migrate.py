@@ -70,8 +70,8 @@ async def is_at_head(url: str) -> bool:
         return await get_revision(conn) == head()
 
 
-async def seed_tools(pool: Pool) -> None:
-    """Insert or update the database rows that describe the built-in scan tools."""
+async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
+    """Insert or update the rows of the built-in scan tools, and enable or disable `noop`."""
     rows = [
         {
             "id": tool.name,
@@ -93,7 +93,9 @@ async def seed_tools(pool: Pool) -> None:
         set_={name: statement.excluded[name] for name in rows[0] if name != "id"},
         where=tools.c.workspace_id.is_(None),
     )
-    await pool.execute(*query.to_sql(upsert))
+    async with pool.acquire() as conn, conn.transaction():
+        await query.execute(conn, upsert)
+        await query.execute(conn, tools.update().filter_by(id="noop").values(enabled=enable_noop))
 
 
 @cache

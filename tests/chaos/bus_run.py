@@ -277,7 +277,7 @@ async def open_bus_run(
     options = PlatformOptions(
         folder, processes=("core", "results", "lanes"), guarded=True, fork_server=fork_server
     )
-    environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
+    environment = {**env, "RUNLANE_LOG_LEVEL": "info", "RUNLANE_ENABLE_NOOP_TOOL": "true", **planned.settings}
     async with open_webhook_log() as webhooks, open_platform(options, environment) as platform:
         pool = await open_pool(
             platform.settings.database_system_url, size=PUBLISHERS + 3, name="chaos", min_size=0

@@ -337,6 +337,7 @@ async def open_installation(
     env = {
         **os.environ,
         "RUNLANE_LOG_LEVEL": "info",
+        "RUNLANE_ENABLE_NOOP_TOOL": "true",
         "RUNLANE_WORKER_TOOLSETS": "probe=8,container=2",
         **settings,
     }

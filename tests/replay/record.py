@@ -102,7 +102,7 @@ async def record(scenarios: list[Scenario]) -> None:
             values = {k.removeprefix("RUNLANE_").lower(): v for k, v in stack.environment().items()}
             settings = Settings.model_validate(values)
             pool = await open_pool(settings.database_system_url, size=8, name="recorder")
-            await seed_tools(pool)
+            await seed_tools(pool, enable_noop=True)
             client = await Client.connect(stack.urls.temporal_address, identity=IDENTITY)
             storage = Storage(settings.storage)
             recorder = Recorder(pool, stack.urls.database_owner, client, storage)

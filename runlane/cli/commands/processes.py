@@ -152,7 +152,7 @@ async def migrate_database(
         await (apply_migrations or upgrade)(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
-        await seed_tools(pool)
+        await seed_tools(pool, enable_noop=settings.enable_noop_tool)
     finally:
         await pool.close()
     if settings.s3_endpoint:

@@ -20,7 +20,7 @@ from runlane.db import locks, query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
-from runlane.db.tables import job_histories, workspaces
+from runlane.db.tables import job_histories, tools, workspaces
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.profiles import require_secrets, with_profiles
 from runlane.registry.definitions.service import find_definition
@@ -168,7 +168,7 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 
     Raises:
         Invalid: `run.no_target` if there is no target to scan; `run.too_large`; `config_profile.unknown`;
-            `secret.unknown`; `rate.too_low` if a rate limit would make jobs time out.
+            `secret.unknown`; `tool.disabled`; `rate.too_low` if a rate limit would make jobs time out.
         NotFound: `target.not_found`.
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
     """
@@ -187,6 +187,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     the copying of profiles, and the checks of secrets, rate limits and the number of unfinished runs.
     """
     if not merge_only:
+        await _check_noop_enabled(conn, request.definition)
         await check_open_run_limit(conn, request.workspace_id)
         definition = await with_profiles(conn, request.workspace_id, request.definition)
         await require_secrets(conn, request.workspace_id, definition)
@@ -263,6 +264,17 @@ async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
             "cancel one."
         )
         raise Conflict(detail, code="run.too_many_open")
+
+
+async def _check_noop_enabled(conn: Connection, definition: Definition) -> None:
+    # Dispatch and claims also skip a disabled tool, which holds back the jobs of runs that are already open.
+    step_id = next((step.step_id for step in definition.steps if step.tool_id == "noop"), None)
+    if step_id and not await query.fetch_value(conn, select(tools.c.enabled).filter_by(id="noop")):
+        detail = (
+            f"Step '{step_id}' uses the test tool 'noop', which is disabled. Use another tool, or ask the "
+            "operator to set RUNLANE_ENABLE_NOOP_TOOL=true for `runlane migrate` or `runlane up`."
+        )
+        raise Invalid(detail, code="tool.disabled", fields={"definition": detail})
 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.integration
 async def test_seeding_updates_a_tool_without_enabling_it(pool: Pool) -> None:
     await pool.execute("UPDATE tools SET enabled = false, version = 'old' WHERE id = 'dnsprobe'")
 
-    await seed_tools(pool)
+    await seed_tools(pool, enable_noop=True)
 
     row = await pool.fetchrow("SELECT enabled, version FROM tools WHERE id = 'dnsprobe'")
     assert tuple(row or ()) == (False, TOOLS["dnsprobe"].version)
