@@ -203,12 +203,23 @@ services:
     environment:
       TEMPORAL_ADDRESS: temporal:7233
       TEMPORAL_DISABLE_WRITE_ACTIONS: "true"
-    ports: ["127.0.0.1:8233:8080"]
     restart: unless-stopped
-    networks: [servers, published]
+    networks: [servers]
     depends_on:
       temporal-namespace:
         condition: service_completed_successfully
+
+  temporal-ui-proxy:
+    image: nginx:1.28.0-alpine
+    user: nginx
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    tmpfs: [/tmp]
+    volumes: ["./deploy/temporal-ui-proxy.conf:/etc/nginx/nginx.conf:ro"]
+    ports: ["127.0.0.1:8233:8080"]
+    restart: unless-stopped
+    networks: [servers, published]
 
   # --- Runlane
 

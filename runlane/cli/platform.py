@@ -149,6 +149,7 @@ class _Seeded:
 async def _start_processes(stack: Stack, options: PlatformOptions, seeded: _Seeded) -> None:
     try:
         async with asyncio.TaskGroup() as group:
+            group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
             for name in options.processes:
                 spec = _spec(name, stack, seeded)
                 group.create_task(stack.start_process(spec), name=f"start-{name}")

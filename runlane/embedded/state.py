@@ -44,6 +44,7 @@ SECRET_NAMES: Final = (
     "s3_secret_key",
     "s3_signing_key",
     "s3_rpc_secret",
+    "temporal_ui_address",
     "key_pepper",
     "secret_key",
 )

@@ -176,6 +176,11 @@ class Stack:
             raise
         return monitor.pid
 
+    async def start_temporal_ui(self) -> None:
+        """Serve the Web UI at `urls.temporal_ui`, unless Temporal is external."""
+        if isinstance(server := self._services.get("temporal"), TemporalServer):
+            await self.start_process(server.ui_proxy_spec())
+
     async def run_once(self, spec: ProcessSpec) -> None:
         """Run a Runlane process to completion, with the same environment as `start_process`.
 

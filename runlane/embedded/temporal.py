@@ -1,6 +1,8 @@
 """The embedded Temporal development server."""
 
 import asyncio
+import sys
+from functools import partial
 from typing import Final
 
 import psutil
@@ -9,6 +11,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from runlane.core import errors, names
+from runlane.core.processes import python_argv
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer, check_listening
@@ -24,7 +27,7 @@ class TemporalServer(EmbeddedServer):
     """Temporal and its Web UI, persisted in SQLite. It has no authentication and listens only on loopback."""
 
     name = "temporal"
-    port_names = ("temporal", "temporal_ui")
+    port_names = ("temporal", "temporal_ui", "temporal_ui_backend")
 
     @property
     def address(self) -> str:
@@ -36,7 +39,10 @@ class TemporalServer(EmbeddedServer):
 
     def spec(self) -> ProcessSpec:
         argv = [str(self.binary.path), "server", "start-dev", "--ip", LOOPBACK, "--log-level", "error"]
-        argv += ["--port", str(self.state.port("temporal")), "--ui-port", str(self.state.port("temporal_ui"))]
+        argv += ["--port", str(self.state.port("temporal"))]
+        argv += ["--ui-ip", self._ui_address, "--ui-port", str(self.state.port("temporal_ui_backend"))]
+        # Runlane does not use the HTTP API, to which any web page could post. No host name has a space.
+        argv += ["--dynamic-config-value", 'frontend.httpAllowedHosts=["no host"]']
         argv += ["--db-filename", str(self.folder / "temporal.db")]
         if self.binary.version >= NEWS_FEED_VERSION:
             argv.append("--ui-disable-news-fetch")
@@ -48,6 +54,20 @@ class TemporalServer(EmbeddedServer):
             argv += ["--search-attribute", f"{attribute}={kind}"]
         env = self._process_env()
         return ProcessSpec(self.name, tuple(argv), env, ready=self._ready)
+
+    def ui_proxy_spec(self) -> ProcessSpec:
+        """Return the process that serves the Web UI at its advertised URL, to local host names only."""
+        port, backend = self.state.port("temporal_ui"), self.state.port("temporal_ui_backend")
+        argv = python_argv("runlane.embedded.temporal_ui", str(port), self._ui_address, str(backend))
+        return ProcessSpec("temporal-ui", argv, ready=partial(check_listening, port))
+
+    @property
+    def _ui_address(self) -> str:
+        """A random loopback address, so that a web page cannot bypass the proxy by trying every port."""
+        if sys.platform != "linux":  # Other systems have only one by default.
+            return LOOPBACK
+        octets = bytes.fromhex(self.state.secret("temporal_ui_address"))[:3]
+        return ".".join(["127", *(str(1 + octet % 254) for octet in octets)])
 
     async def provision(self) -> None:
         """Verify that the process listening on Temporal's port is the server that was just started.

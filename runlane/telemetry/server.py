@@ -15,6 +15,7 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.core import GaugeMetricFamily
 
 from runlane.core.errors import Unavailable
+from runlane.core.local_requests import REFUSAL, is_local_request, is_loopback
 from runlane.telemetry import health
 from runlane.telemetry.metrics import collect_metrics, render_metrics
 
@@ -37,7 +38,7 @@ async def serve_metrics(process: str, host: str, port: int) -> AsyncIterator[Non
     Raises:
         Unavailable: The address is in use or does not belong to this host.
     """
-    endpoint = _Endpoint(process)
+    endpoint = _Endpoint(process, is_local=is_loopback(host))
     try:
         server = await asyncio.start_server(endpoint.handle, host, port, limit=MAX_REQUEST_BYTES)
     except OSError as error:
@@ -65,7 +66,8 @@ def _close_now(writer: asyncio.StreamWriter) -> None:
 
 
 class _Endpoint:
-    def __init__(self, process: str) -> None:
+    def __init__(self, process: str, *, is_local: bool) -> None:
+        self._is_local = is_local
         self._process = process
         self._lock = asyncio.Lock()  # Concurrent scrapes must not exhaust a connection pool.
         self.is_closed = False
@@ -84,7 +86,7 @@ class _Endpoint:
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
-            status, content_type, body = await self._respond(method, rest.split(b" ")[0].split(b"?")[0])
+            status, content_type, body = await self._respond(method, rest)
             head = (
                 f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n"
                 f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
@@ -94,7 +96,10 @@ class _Endpoint:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 await writer.wait_closed()
 
-    async def _respond(self, method: bytes, path: bytes) -> tuple[HTTPStatus, str, bytes]:
+    async def _respond(self, method: bytes, head: bytes) -> tuple[HTTPStatus, str, bytes]:
+        if self._is_local and not is_local_request(head):
+            return HTTPStatus.FORBIDDEN, "text/plain", REFUSAL
+        path = head.partition(b" ")[0].partition(b"?")[0]
         if method not in (b"GET", b"HEAD") or path not in (b"/metrics", b"/healthz", b"/readyz"):
             return HTTPStatus.NOT_FOUND, "text/plain", b"Use GET /metrics, /healthz or /readyz.\n"
         if path == b"/metrics":

@@ -204,13 +204,11 @@ async def test_roles_have_expected_privileges(stack: Stack) -> None:
         await asyncpg.connect(wrong)
 
 
-async def test_temporal_has_search_attributes_and_web_ui(stack: Stack) -> None:
+async def test_temporal_has_search_attributes(stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
     found = client.list_workflows(f"{names.SA_WORKSPACE} = 'none' AND {names.SA_TOOLS} = 'none'")
 
     assert [workflow.id async for workflow in found] == []
-    response = await asyncio.to_thread(urllib3.request, "GET", str(stack.urls.temporal_ui))
-    assert response.status == 200
 
 
 async def test_occupied_port_is_reassigned(folder: Path, clean_env: dict[str, str]) -> None:

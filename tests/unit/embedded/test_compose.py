@@ -188,7 +188,7 @@ def test_prometheus_reaches_the_metrics_ports_and_scan_workers_do_not(compose: C
 def test_ports_are_published_only_on_loopback(compose: Compose) -> None:
     published = {name: entry.ports for name, entry in compose.services.items() if entry.ports}
 
-    assert set(published) == {"api", "temporal-ui"}
+    assert set(published) == {"api", "temporal-ui-proxy"}
     assert all(port.startswith("127.0.0.1:") for ports in published.values() for port in ports)
 
 
