@@ -25,7 +25,6 @@ from activities.staged_results import NO_OUTPUT, AttemptOutput, read_bodies, tak
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import Unavailable
-from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope
 from runlane.registry.definitions import trigger_queue
@@ -133,12 +132,7 @@ class ResultActivities:
             merge = _Merge(conn, outputs, corrupt)
             decisions = await merge.decide_all(locked, endings)
             await finalization.write_decisions(conn, decisions)
-            job_events = await run_in_thread(
-                frozenset(d.attempt.workspace_id for d in decisions),
-                lambda: build_job_events(decisions, datetime.now(UTC)),
-                size_chars=sum(len(d.error or "") for d in decisions),
-            )
-            await outbox.insert(conn, job_events)
+            await outbox.insert(conn, build_job_events(decisions, datetime.now(UTC)))
             retry = {attempt.dispatch_id for attempt in merge.failed}
             late = waiting | _find_staged_late(attempts, locked) - retry
             finished = {i: ending for i, ending in endings.items() if ending is not BatchEnding.RUNNING}
