@@ -1,13 +1,21 @@
 """Base models and field types that several resources share. Times are UTC and ids are UUIDs."""
 
 from datetime import datetime
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, ClassVar, Final, Generic, TypeVar
 from uuid import UUID
 
 from fastapi import Query
-from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field, StringConstraints
+from pydantic import (
+    AfterValidator,
+    AwareDatetime,
+    BaseModel,
+    ConfigDict,
+    Field,
+    StringConstraints,
+    model_validator,
+)
 
-from runlane.core.json_values import find_unstorable
+from runlane.core.json_values import check_complexity, find_unstorable
 
 ItemT = TypeVar("ItemT")
 
@@ -34,6 +42,15 @@ class RequestModel(BaseModel):
     """The base of all request bodies."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
+
+    opaque_key: ClassVar[str | None] = None
+    """The field, at any depth, that holds free-form JSON."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _check_complexity(cls, data: object) -> object:
+        check_complexity(data, cls.opaque_key)
+        return data
 
 
 class ResponseModel(BaseModel):

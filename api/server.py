@@ -1,5 +1,6 @@
 """The uvicorn server for the API."""
 
+import gc
 import socket
 import sys
 from typing import Final
@@ -24,6 +25,7 @@ def serve(settings: Settings) -> None:
     # After each system call, the event loop waits this long for a busy thread to yield. The default is 5 ms.
     sys.setswitchinterval(0.001)
     app = create_app(settings)
+    gc.freeze()  # A body with many values triggers collections, which need not visit the imported modules.
     config = uvicorn.Config(
         app,
         host=settings.api_host,

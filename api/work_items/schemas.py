@@ -86,6 +86,8 @@ class CancelWorkItemsRequest(RetryWorkItemsRequest):
 class NewWorkItem(RequestModel):
     """A work item to enqueue."""
 
+    opaque_key = "payload"
+
     kind: KindName
     payload: JsonObject = Field(
         default_factory=dict, description="Must match the kind's schema; 256 KiB at most."
@@ -111,6 +113,8 @@ class NewWorkItem(RequestModel):
 
 class NewWorkItems(ReasonRequest):
     """Work items to enqueue atomically."""
+
+    opaque_key = "payload"
 
     items: list[NewWorkItem] = Field(min_length=1, max_length=MAX_ITEMS_PER_REQUEST)
 

@@ -37,6 +37,7 @@ from api.worker.schemas import (
 )
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, RateLimited, RunlaneError, TooLarge, Unavailable
+from runlane.core.validation import MAX_LISTABLE_ERRORS
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.errors import is_unavailable
@@ -443,6 +444,8 @@ async def _read_body(request: Request, model: type[BodyT]) -> BodyT:
     try:
         return model.model_validate_json(await request.body())
     except ValidationError as error:
+        if (count := error.error_count()) > MAX_LISTABLE_ERRORS:
+            raise Invalid(f"The request has {count} invalid fields.", code="request.invalid") from None
         errors = error.errors(include_url=False, include_context=False, include_input=False)
         raise RequestValidationError([{**item, "loc": ("body", *item["loc"])} for item in errors]) from error
 

@@ -112,7 +112,7 @@ class JobOutcomeBody(_Body):
     complete: bool
     reachable: bool
     coverage: dict[str, object]
-    argv: list[str] | None
+    argv: Annotated[list[str], Field(fail_fast=True)] | None
     tool_version: ShortText | None
     reason: JobReason | None = None
     rejected: dict[str, int] = Field(default_factory=dict, max_length=100)

@@ -7,6 +7,8 @@ from typing import Final
 import orjson
 import yaml
 
+from runlane.core.json_values import check_complexity
+
 MAX_YAML_NODES: Final = 10_000
 """Keys, values and collections per document. Loading this many takes about 50 ms."""
 MAX_NUMBER_CHARS: Final = 100
@@ -61,6 +63,7 @@ def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[st
     try:
         text = source.decode() if isinstance(source, bytes) else source
         document = orjson.loads(text) if text.lstrip().startswith("{") else _load_yaml(text)
+        check_complexity(document)
     except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # TypeError: a list as a key
         raise DocumentError(f"The document cannot be read as YAML or JSON: {str(error)[:300]}") from error
     if not isinstance(document, dict):

@@ -21,6 +21,9 @@ _MAX_INT_BITS: Final = 4096  # str() takes quadratic time and raises above 4,300
 MAX_ITEMS: Final = 10_000
 """Maximum number of elements in one list or object."""
 
+MAX_DOCUMENT_VALUES: Final = 25_000
+"""Maximum number of values, at any depth, in a request or document that a model validates."""
+
 MAX_TOTAL_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of one value, counted as its UTF-8 bytes plus one per node."""
 MAX_DEPTH: Final = 16
@@ -66,6 +69,25 @@ def find_unstorable(value: object, depth: int = MAX_DEPTH, path: str = "") -> It
         case list() | tuple():
             for index, element in enumerate(value):
                 yield from find_unstorable(element, depth - 1, f"{path}.{index}" if path else str(index))
+
+
+def check_complexity(document: object, opaque_key: str | None = None) -> None:
+    """Raise `ValueError` if validating a parsed JSON document could be too costly.
+
+    pydantic reports every invalid value, in an error of over 1 KB that also repeats the keys above it. The
+    contents of `opaque_key`, which the caller's model must not validate, are not counted.
+    """
+    values = [document]
+    for value in values:
+        if isinstance(value, dict):
+            for key, element in value.items():
+                if isinstance(key, str) and len(key) > MAX_KEY_BYTES:
+                    raise ValueError(f"A key has {len(key)} characters. Use at most {MAX_KEY_BYTES}.")
+                values.append(None if key == opaque_key else element)
+        elif isinstance(value, list):
+            values.extend(value)
+        if len(values) > MAX_DOCUMENT_VALUES:
+            raise ValueError(f"There are more than {MAX_DOCUMENT_VALUES} values. Send fewer at once.")
 
 
 @dataclass(slots=True)

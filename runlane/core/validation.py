@@ -8,6 +8,8 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from runlane.core.errors import Invalid
 
+MAX_LISTABLE_ERRORS: Final = 10_000
+"""pydantic lists all of its errors or none, and each takes over 1 KB."""
 MAX_ERRORS: Final = 50
 MAX_PATH_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 300

@@ -17,7 +17,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
-from runlane.core.validation import MAX_ERRORS, MAX_PATH_LENGTH, field_errors
+from runlane.core.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
@@ -103,6 +103,8 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
     try:
         model.model_validate_json(text)
     except ValidationError as error:
+        if error.error_count() > MAX_LISTABLE_ERRORS:
+            return [("", f"The payload has {error.error_count()} invalid fields.")]
         return field_errors(error, show_values=False).items()
     return ()
 

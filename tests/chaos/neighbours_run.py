@@ -13,6 +13,7 @@ import httpx2
 import orjson
 
 from runlane.db.connection import open_connection
+from runlane.work.runner.executor import WorkerSlots
 from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from runlane.workspaces.service import create_workspace
 from tests.chaos import work_kinds
@@ -175,6 +176,7 @@ class _Scenario:
         )
         attack("costly payloads", "/v1/work-items", {"items": [wide]}, 422)
         attack("costly JSON", "/v1/runs", long_key, 422)
+        attack("countless errors", "/v1/work-items", costly_requests.INVALID_ITEMS, 422)
         attack("locked row", f"/v1/work-items/{locked}/cancel", {}, 429)
         attack("abandoned requests", f"/v1/work-items/{locked}/cancel", {}, _HANG_UP, clients=12, timeout=1)
 
@@ -270,8 +272,10 @@ class _Scenario:
     async def _run_work_item(self, stalled: list[UUID]) -> None:
         """Check that no hostile item is claimed between the neighbour's request and its item's claim."""
         running = "SELECT count(*) >= $2 FROM work_items WHERE id = ANY($1) AND status = 'running'"
-        slots = self._installation.platform.settings.work_slots
-        await until(lambda: self._pool.fetchval(running, stalled, slots), LIMIT_S, _POLL_S)
+        slots = WorkerSlots.with_defaults(self._installation.platform.settings.work_slots, None)
+        await until(
+            lambda: self._pool.fetchval(running, stalled, slots.total - slots.extraction), poll_s=_POLL_S
+        )
         (item,) = await _enqueue(self._neighbour, [_emit_item(0, priority=10)])
         enqueued_at = await self._pool.fetchval("SELECT clock_timestamp()")
         is_done = "SELECT status = 'done' FROM work_items WHERE id = $1"

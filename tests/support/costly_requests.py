@@ -14,6 +14,9 @@ ATTRIBUTE_BOMB: Final = (
 )
 """140 KB of XML whose attribute default expands to 1 GB."""
 
+INVALID_ITEMS: Final[dict[str, object]] = {"items": [{"kind": "a", "after": [[]] * 330}] * 1000}
+"""1 MB of JSON whose validation errors would take 800 MB."""
+
 COSTLY_TEXT: Final = ("password=a " * 6000)[:60_000]
 
 

@@ -16,7 +16,7 @@ from api.middleware import LARGE_BODY_BYTES
 from runlane.db.connection import open_connection
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
 from tests.support.console.client import form_values, signed_in
-from tests.support.costly_requests import ATTRIBUTE_BOMB, costly_pack, enroll, worker_headers
+from tests.support.costly_requests import ATTRIBUTE_BOMB, INVALID_ITEMS, costly_pack, enroll, worker_headers
 from tests.support.scanner.scan_samples import NMAP_XML
 from tests.support.waiting import until
 
@@ -175,6 +175,37 @@ async def test_only_large_bodies_wait_for_a_slot(
 
         assert_problem(response, 429, "workspace.busy")
         await api.add_target(caller)
+
+
+MANY_KEYS = {f"{number:x}": 1 for number in range(26_000)}
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "message"),
+    [
+        ("/v1/work-items", INVALID_ITEMS, "more than 25000 values"),
+        ("/v1/runs", {"definition": {"jobs": {"payload": MANY_KEYS}}}, "more than 25000 values"),
+        ("/v1/runs", {"definition": {"jobs": {"k" * 2000: {}}}}, "A key has 2000 characters"),
+        (
+            "/v1/work-items",
+            {"items": [{"kind": "triage_source", "payload": MANY_KEYS}]},
+            "26001 invalid fields",
+        ),
+    ],
+)
+async def test_countless_errors_are_not_listed(caller: Caller, path: str, body: object, message: str) -> None:
+    response = await caller.http.post(path, json=body)
+
+    assert response.status_code == 422
+    assert message in response.text
+
+
+async def test_countless_errors_of_a_worker_are_not_listed(api: ApiHarness) -> None:
+    async with api.caller("hosts", ["worker:join"]) as host:
+        headers = worker_headers(await enroll(host.http))
+        response = await host.http.post("/v1/worker/results", json=MANY_KEYS, headers=headers)
+
+    assert "fields" not in assert_problem(response, 422, "request.invalid")
 
 
 async def test_attribute_default_bomb_is_rejected(caller: Caller) -> None:
