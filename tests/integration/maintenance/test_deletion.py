@@ -20,12 +20,14 @@ from runlane.db.connection import Pool
 from runlane.maintenance import invariants
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.storage import Storage, object_key
+from runlane.workspaces.api_keys import NewKey, create_key, revoke_key
 from runlane.workspaces.service import delete_workspace
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_resources import CREATE_REQUESTS, dump_database
 from tests.support.cli import Terminal
 from tests.support.console.client import signed_in, text_of
 from tests.support.console.seed import run_lanes, seed_workspace
+from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.schedule_harness import ScheduleHarness
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.waiting import until
@@ -179,6 +181,41 @@ async def test_temporal_schedule_and_unresponsive_workflow_are_ended(
     assert await harness.events("workflow.run.cancelled")
     with pytest.raises(RPCError):
         await harness.describe(schedule)
+
+
+@pytest.mark.slow
+async def test_scan_in_progress_is_stopped(run_harness: RunHarness, sweeps: SweepHarness) -> None:
+    gate = Gate()
+    async with run_harness.host(gate.tool):
+        run_id = await run_harness.start(graph(scan=[]))
+        await gate.entered()
+        await delete(sweeps.pool, run_harness.workspace_id)
+        await sweeps.sweep(PURGE)
+        assert await run_harness.count_jobs(run_id) == {"cancelled": 1}
+        await sweeps.relay()
+        gate.open()
+        assert await run_harness.wait_for_result(run_id) == "cancelled"
+    await sweeps.relay()
+    await sweeps.sweep(PURGE)
+    assert await tables_with_rows(sweeps.pool, run_harness.workspace_id) == set()
+
+
+@pytest.mark.slow
+async def test_sweep_requeues_the_job_of_a_worker_whose_key_was_revoked(
+    run_harness: RunHarness, sweeps: SweepHarness
+) -> None:
+    gate = Gate()
+    async with run_harness.host(gate.tool):
+        await run_harness.start(graph(scan=[]))
+        await gate.entered()
+        async with sweeps.pool.acquire() as conn, conn.transaction():
+            key = await create_key(conn, NewKey("join", run_harness.workspace_id, ["worker:join"]), bytes(32))
+            await conn.execute("UPDATE workers SET key_id = $1", key.key_id)
+            await revoke_key(conn, key.key_id)
+        assert (await sweeps.sweep(SweepPart.ORPHANED_JOBS)).changed == 1
+        await sweeps.relay()
+        await run_harness.until("SELECT status = 'pending' FROM jobs")
+        gate.open()
 
 
 async def test_late_upload_is_removed_by_a_second_purge(
