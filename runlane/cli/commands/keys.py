@@ -159,6 +159,7 @@ def update_workspace(
 
     (row,) = asyncio.run(in_transaction(_load_settings(), change))
     workspace = asdict(row) | {"id": str(row.id)}
+    del workspace["deleted_at"], workspace["purged_at"]
     fields = workspace | {"allowed_networks": ", ".join(row.allowed_networks) or None}
     print_resource(workspace, list(fields.items()), as_json=as_json)
 

@@ -69,7 +69,7 @@ async def test_audit_row_records_the_actor_and_the_event(
         inventory.TargetCreated(target_id=target, kind="domain", value="lab.test", network_id=None),
         workspace_id=workspace_id,
         subject=f"target/{target}",
-        actor=Actor("key-1", "api_key"),
+        actor=Actor("key-1", "api_key", issuers="member-1"),
     )
     await produce(pool, [event])
 
@@ -88,6 +88,7 @@ async def test_audit_row_records_the_actor_and_the_event(
         "subject": f"target/{target}",
         "actor_id": "key-1",
         "actor_type": "api_key",
+        "actor_issuers": "member-1",
         "outcome": None,
         "severity": "info",
         "data": {"target_id": str(target), "kind": "domain", "value": "lab.test", "network_id": None},
