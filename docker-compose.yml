@@ -205,12 +205,23 @@ services:
     environment:
       TEMPORAL_ADDRESS: temporal:7233
       TEMPORAL_DISABLE_WRITE_ACTIONS: "true"
-    ports: ["127.0.0.1:8233:8080"]
     restart: unless-stopped
-    networks: [servers, published]
+    networks: [servers]
     depends_on:
       temporal-namespace:
         condition: service_completed_successfully
+
+  temporal-ui-proxy:
+    image: nginx:1.28.0-alpine
+    user: nginx
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    tmpfs: [/tmp]
+    volumes: ["./deploy/temporal-ui-proxy.conf:/etc/nginx/nginx.conf:ro"]
+    ports: ["127.0.0.1:8233:8080"]
+    restart: unless-stopped
+    networks: [servers, published]
 
   # --- Runlane
 
@@ -220,7 +231,9 @@ services:
     healthcheck:
       disable: true
     restart: on-failure
-    environment: *addresses
+    environment:
+      <<: *addresses
+      RUNLANE_ENABLE_NOOP_TOOL: ${RUNLANE_ENABLE_NOOP_TOOL:-false}
     secrets: [runlane_database_url, runlane_database_system_url, runlane_s3_access_key, runlane_s3_secret_key]
     depends_on:
       postgres:
@@ -348,8 +361,6 @@ services:
     stop_grace_period: 60s
     depends_on:
       migrate:
-        condition: service_completed_successfully
-      temporal-namespace:
         condition: service_completed_successfully
 
   worker-scan:

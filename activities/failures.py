@@ -9,10 +9,13 @@ from temporalio.exceptions import ApplicationError
 
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 
 DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
 MAX_TEXT_CHARS = 4_000
+
+RUN_FAILED = "run.failed"
+"""The type of the `ApplicationError` that shows a failed run or step in Temporal."""
 
 
 @asynccontextmanager
@@ -42,10 +45,12 @@ class SafeFailureConverter(DefaultFailureConverter):
     ) -> None:
         """Encode an exception and its causes, redacting and truncating all text."""
         super().to_failure(exception, payload_converter, failure)
+        if failure.application_failure_info.type == RUN_FAILED:
+            failure.stack_trace = ""  # No code is at fault, and the trace would bury the message.
         current = failure
         while True:
-            current.message = scrub_text(current.message)[:MAX_TEXT_CHARS]
-            current.stack_trace = scrub_text(current.stack_trace)[:MAX_TEXT_CHARS]
+            current.message = scrub_excerpt(current.message, MAX_TEXT_CHARS)
+            current.stack_trace = scrub_excerpt(current.stack_trace, MAX_TEXT_CHARS)
             if not current.HasField("cause"):
                 return
             current = current.cause

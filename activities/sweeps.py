@@ -6,16 +6,18 @@ row that still fails is left for the next sweep.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
 import asyncpg
 import structlog
 from temporalio import activity
-from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from activities.failures import translate_errors
@@ -28,7 +30,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.integrations import deliveries
 from runlane.knowledge import maintenance as knowledge
-from runlane.maintenance import recovery, retention, workers
+from runlane.maintenance import purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.inventory import staleness
@@ -41,8 +43,8 @@ log = structlog.get_logger(__name__)
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
+PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
 FINALIZE_BATCH_SIZE: Final = 16  # The same number that a run workflow finalizes at once.
-MAX_CONCURRENT_DESCRIBES: Final = 8
 
 ResultT = TypeVar("ResultT")
 PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
@@ -124,6 +126,7 @@ class SweepActivities:
             SweepPart.AUDIT_EVENTS: self._archive_audit,
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
+            SweepPart.DELETED_WORKSPACES: self._purge_workspaces,
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
@@ -206,37 +209,31 @@ class SweepActivities:
         return result
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
-        """Start a new Temporal workflow for each unfinished scan run whose workflow is no longer running.
+        """Start a new Temporal workflow for each unfinished scan run whose workflow is missing or stuck.
 
         The run keeps its existing jobs.
         """
         async with self._pool.acquire() as conn:
             found = await recovery.find_open_runs(conn, _parse_cursor(cursor), PAGE_SIZE)
-        if not found:
-            return SweepPartResult()
-        query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
-        running = {workflow.id async for workflow in self._temporal.list_workflows(query, page_size=1000)}
-        unlisted = [run_id for run_id in found if names.run_workflow_id(run_id) not in running]
-        semaphore = asyncio.Semaphore(MAX_CONCURRENT_DESCRIBES)
-        states = await asyncio.gather(*(self._has_workflow(run_id, semaphore) for run_id in unlisted))
-        lost = [run_id for run_id, is_running in zip(unlisted, states, strict=True) if not is_running]
-        started, failed = await self._apply(lost, recovery.restart_runs)
-        return _page_result(found, SweepCounts(len(found), len(started), failed))
-
-    async def _has_workflow(self, run_id: UUID, semaphore: asyncio.Semaphore) -> bool:
-        handle = self._temporal.get_workflow_handle(names.run_workflow_id(run_id))
         try:
-            async with semaphore:
-                described = await handle.describe()
+            if not cursor:
+                await self._terminate_stuck_workflows(except_for=set(found))
+            problems = await workflow_health.find_problems(self._temporal, found)
         except RPCError as error:
-            if error.status is RPCStatusCode.NOT_FOUND:
-                return False
             raise Unavailable(
                 "Temporal is unavailable. Check that the Temporal server is running."
             ) from error
-        except ValueError:
-            return True  # A status unknown to this SDK version: the workflow exists and is not closed.
-        return described.status is WorkflowExecutionStatus.RUNNING
+        lost = [run_id for run_id, problem in problems.items() if problem.needs_new_workflow]
+        started, failed = await self._apply(lost, recovery.restart_runs)
+        return _page_result(found, SweepCounts(len(found), len(started), failed))
+
+    async def _terminate_stuck_workflows(self, except_for: set[UUID]) -> None:
+        """End stuck workflows that nothing will replace, such as that of a run that was then cancelled."""
+        query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
+        async for workflow in self._temporal.list_workflows(query, page_size=PAGE_SIZE):
+            with suppress(ValueError):  # Runlane did not start a workflow with another form of id.
+                if (run_id := UUID(workflow.id.removeprefix(names.RUN_PREFIX))) not in except_for:
+                    await workflow_health.terminate_if_stuck(self._temporal, run_id)
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
         """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.
@@ -371,6 +368,78 @@ class SweepActivities:
             failed = 1
         next_index = index if pruned == PAGE_SIZE else index + 1
         return SweepPartResult(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
+
+    async def _purge_workspaces(self, _cursor: str) -> SweepPartResult:
+        """Stop the work of all deleted workspaces, then remove their data. One that fails is skipped."""
+        clock = asyncio.get_running_loop().time
+        started_at, counts = clock(), SweepCounts()
+        async with self._pool.acquire() as conn:
+            found = await purge.find_due(conn)
+        for phase, workspace_id in product((self._stop_workspace, self._empty_workspace), found):
+            try:
+                async with aclosing(phase(workspace_id)) as pages:
+                    async for changed in pages:
+                        counts += SweepCounts(changed, changed)
+                        if clock() - started_at > TIME_BUDGET_S:
+                            return _to_result(counts, str(workspace_id))
+            except (asyncpg.PostgresError, RunlaneError) as error:
+                if _is_outage(error):
+                    raise
+                counts += SweepCounts(failed=1)
+                log.warning("sweep_row_failed", row=str(workspace_id), error=_summarize(error))
+        return _to_result(counts)
+
+    async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+        while True:
+            async with self._pool.acquire() as conn, conn.transaction():
+                if not await purge.stop_next(conn, workspace_id):
+                    return
+            yield 1
+
+    async def _empty_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
+        """Remove a stopped workspace's workflows, rows and objects, yielding the size of each page."""
+        async with self._pool.acquire() as conn, conn.transaction():
+            if await purge.stop_next(conn, workspace_id) or await purge.has_unsent_commands(
+                conn, workspace_id
+            ):
+                return
+            is_final = not await purge.has_unhandled_events(conn, workspace_id)
+        await self._terminate_workflows(workspace_id)
+        clock = asyncio.get_running_loop().time
+        for table in purge.TABLES:
+            limit = 1  # A row can be expensive, because not every foreign key has an index.
+            while True:
+                started_at = clock()
+                async with self._pool.acquire() as conn:
+                    deleted = await purge.delete_rows(conn, workspace_id, table, limit)
+                if not deleted:
+                    break
+                if clock() - started_at < PURGE_PAGE_S:
+                    limit = min(4 * limit, PAGE_SIZE)
+                yield deleted
+        for bucket in (self._storage, self._screenshots):
+            previous = None
+            while objects := await bucket.list_page("", PAGE_SIZE, f"{workspace_id}/"):
+                if objects == previous:
+                    raise Unavailable(
+                        f"The object storage did not delete {objects[0].key}. Check its permissions."
+                    )
+                await bucket.discard([item.key for item in objects])
+                previous = objects
+                yield len(objects)
+        if is_final:
+            async with self._pool.acquire() as conn:
+                await purge.mark_purged(conn, workspace_id)
+
+    async def _terminate_workflows(self, workspace_id: UUID) -> None:
+        """Terminate the workflows that did not end when their runs were cancelled."""
+        query = f"{names.SA_WORKSPACE} = '{workspace_id}' AND ExecutionStatus = 'Running'"
+        async for workflow in self._temporal.list_workflows(query):
+            try:
+                await self._temporal.get_workflow_handle(workflow.id).terminate(reason=purge.REASON)
+            except RPCError as error:
+                if error.status is not RPCStatusCode.NOT_FOUND:  # It has just ended.
+                    raise
 
 
 def _to_result(counts: SweepCounts, cursor: str = "") -> SweepPartResult:

@@ -27,7 +27,7 @@ from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
 from api.limits.routes import router as limits
 from api.members.routes import router as members
-from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
+from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
@@ -44,6 +44,7 @@ from api.telemetry import TelemetryMiddleware
 from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
+from api.workspaces.routes import router as workspaces
 from runlane.core import names
 from runlane.settings import Settings
 from runlane.telemetry.process import open_telemetry
@@ -62,6 +63,7 @@ _ROUTERS: Final = (
     connectors,
     secrets,
     members,
+    workspaces,
     integrations,
     schedules,
     jobs,
@@ -96,10 +98,11 @@ def create_app(settings: Settings) -> FastAPI:
         redirect_slashes=False,
     )
     # Middleware added last runs first, so every rejection becomes a problem document with a request id.
-    app.add_middleware(BodyLimitMiddleware, limit_bytes=settings.body_limit_bytes)
+    app.add_middleware(RequestLimitMiddleware, limit_bytes=settings.body_limit_bytes)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
+    app.add_middleware(SecurityHeadersMiddleware, headers=API_HEADERS)
     app.add_middleware(TelemetryMiddleware)
     # Mounted first, so that console requests are not compared with every API route.
     app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))

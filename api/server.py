@@ -1,6 +1,8 @@
 """The uvicorn server for the API."""
 
+import gc
 import socket
+import sys
 from typing import Final
 
 import uvicorn
@@ -20,7 +22,10 @@ def serve(settings: Settings) -> None:
     Raises:
         SystemExit: The address is in use or a setting is invalid. The cause is logged.
     """
+    # After each system call, the event loop waits this long for a busy thread to yield. The default is 5 ms.
+    sys.setswitchinterval(0.001)
     app = create_app(settings)
+    gc.freeze()  # A body with many values triggers collections, which need not visit the imported modules.
     config = uvicorn.Config(
         app,
         host=settings.api_host,

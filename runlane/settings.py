@@ -61,6 +61,7 @@ from runlane.work.kinds import (
 )
 from runlane.work.states import AgingPolicy
 from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
+from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.tls import CA_FILE_VARIABLE
 
 _PREFIX = "RUNLANE_"
@@ -68,7 +69,7 @@ _PREFIX = "RUNLANE_"
 LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
-    | {"RUNLANE_SERVER_SOURCE", names.HANDLER_MARKER_ENV}
+    | {"RUNLANE_SERVER_SOURCE", HANDLER_MARKER_ENV}
     | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
 """Variables that the embedded stack, the launcher, the CLI or psql read directly; they are not settings."""
@@ -186,6 +187,11 @@ class Settings(BaseSettings):
         description="Staged results smaller than this are stored in PostgreSQL. 0 stores all of them in S3.",
     )
     body_limit_bytes: int = Field(1_048_576, ge=1024, description="Maximum size of a request body, in bytes.")
+    max_workers_per_workspace: int = Field(
+        50,
+        ge=1,
+        description="Scan workers that a workspace may enroll, not counting those offline for an hour.",
+    )
     max_tails_per_workspace: int = Field(
         25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
     )
@@ -299,6 +305,11 @@ class Settings(BaseSettings):
     container_pull_images: bool = Field(False, description="Whether to pull allowed images that are missing.")
 
     # Job dispatch
+    enable_noop_tool: bool = Field(
+        False,
+        description="Whether runs may use noop, a tool for tests that can hang or flood a scan worker. "
+        "`runlane migrate` and `runlane up` apply it to the whole installation.",
+    )
     dispatch_max_in_flight: int = Field(
         64,
         ge=1,

@@ -1,4 +1,4 @@
-"""Compares Runlane with bare nmap and httpx on real servers, in a network namespace that has only loopback."""
+"""Compares Runlane with bare nmap and httpx on real servers, in a network namespace with only loopback."""
 
 import argparse
 import json
@@ -11,10 +11,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
-
-from runlane.tools.adapters.nmap_scripts import SCRIPTS
 
 from benchmarks import cpu, docs, publishing
 from benchmarks.report import Bound
@@ -31,16 +30,19 @@ from benchmarks.scan.hosts import (
 )
 from benchmarks.scan.scanners import run_httpx, run_nmap, run_runlane, start_runlane
 from benchmarks.scan.scoring import WEAKNESSES, ScanResults, count_protocols, list_false, list_missed
+from runlane.tools.adapters.nmap_scripts import SERVICE_SCRIPTS, TLS_SCRIPTS
 from runlane.tools.portlists import format_ports, parse_ports
 
 SHARED_NAMES: Final = 2_000
 
 _PORTS: Final = format_ports(parse_ports(None))
+_SCRIPTS: Final = ",".join(chain(*SERVICE_SCRIPTS.values(), TLS_SCRIPTS, ["http-default-accounts"]))
 _DARK_HOSTS: Final = {f"127.23.0.{n}": [port] for n, port in enumerate((22, 80, 3000, 8080, 9090), 100)}
 _FILTERED, _LIMITED, _SHARED = "127.24.0.1", "127.24.0.2", "127.24.0.3"
 _OPEN_PORTS: Final = _DARK_HOSTS | {
     _FILTERED: [80, 44_300], _LIMITED: [80, 3000, 5000, 8000, 8080, 9090], _SHARED: [80],
 }  # fmt: skip
+_ACCEPTED: Final = ", ".join(f"{ip} . {port}" for ip, ports in _OPEN_PORTS.items() for port in ports)
 _FIREWALL: Final = f"""
 table ip estate {{
   counter requests {{}}
@@ -48,7 +50,7 @@ table ip estate {{
     type filter hook input priority filter
     ip daddr {NETWORK} ip saddr 127.0.0.1 counter name requests
     ip daddr {_LIMITED} tcp flags syn limit rate over 20/second burst 10 packets drop
-    ip daddr . tcp dport {{ {", ".join(f"{ip} . {n}" for ip, ports in _OPEN_PORTS.items() for n in ports)} }} accept
+    ip daddr . tcp dport {{ {_ACCEPTED} }} accept
     ip daddr {{ 127.23.0.0/24, {_FILTERED} }} drop
   }}
 }}
@@ -90,7 +92,9 @@ def compare_on_estate(folder: Path) -> tuple[list[dict[str, object]], list[Bound
         combined = measure(hosts, "Runlane with nmap and httpx", scan)
     nmap = partial(run_nmap, "-sV", "-p", _PORTS, *(host.name for host in hosts))
     defaults = measure(hosts, "`nmap -sV -sC`", partial(nmap, "-sC"))
-    scripts = measure(hosts, "nmap with Runlane's scripts", partial(nmap, "--script", ",".join(SCRIPTS)))
+    scripts = measure(
+        hosts, "nmap with Runlane's scripts", partial(nmap, "--version-light", "--script", _SCRIPTS)
+    )
     httpx = measure(hosts, "httpx on nmap's ports", partial(run_httpx, scripts.results.services, RESOLVER))
     measurements = (builtin, combined, defaults, scripts, httpx)
     missed = {each.scanner: list_missed(each.results) for each in measurements}

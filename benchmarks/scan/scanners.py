@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from runlane.tools.products import normalize_service
-
 from benchmarks.scan.hosts import NETWORK
 from benchmarks.scan.scoring import Finding, ScanResults
+from runlane.tools.products import normalize_service
 
 _RUNLANE: Final = str(Path(sys.executable).with_name("runlane"))
 _DESCRIPTIVE_SCRIPTS: Final = re.compile(

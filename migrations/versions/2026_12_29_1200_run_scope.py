@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "1200_run_scope"
-down_revision = "1020_summary_fill_factor"
+down_revision = "1041_deletion"
 
 
 def upgrade() -> None:

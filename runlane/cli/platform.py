@@ -37,6 +37,7 @@ from runlane.embedded.state import STOP_GRACE_S
 from runlane.embedded.supervisor import Stack
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import WorkerStatus
+from runlane.scanner.credentials import delete_credential
 from runlane.settings import Settings
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
@@ -148,6 +149,7 @@ class _Seeded:
 async def _start_processes(stack: Stack, options: PlatformOptions, seeded: _Seeded) -> None:
     try:
         async with asyncio.TaskGroup() as group:
+            group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
             for name in options.processes:
                 spec = _spec(name, stack, seeded)
                 group.create_task(stack.start_process(spec), name=f"start-{name}")
@@ -177,6 +179,8 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         )
     finally:
         await pool.close()
+    if enrollment_key != known.enrollment_key:  # The worker may have been revoked with its key or workspace.
+        delete_credential(options.state_dir / "worker")
     profile = replace(
         known,
         api_url=settings.api_url,

@@ -29,11 +29,8 @@ STEP_SHARD_WORKFLOW: Final = "StepShard"
 SWEEP_WORKFLOW: Final = "Sweep"
 SCHEDULE_FIRING_WORKFLOW: Final = "ScheduleFiring"
 DELIVER_WORKFLOW: Final = "Deliver"
-WORK_LANE_WORKFLOW: Final = "WorkLane"
 RUN_BATCH_ACTIVITY: Final = "run_batch"
 NUDGE_SIGNAL: Final = "nudge"
-POLL_SIGNAL: Final = "pump"
-"""The signal with which a queue worker asks to claim work items. The argument is the worker's task queue."""
 
 REQUEST_SPAN: Final = "HTTP"
 """The name of a request's span until its route is known."""
@@ -77,6 +74,7 @@ SA_PROJECT: Final = "ProjectId"
 SA_RUN_KIND: Final = "RunKind"
 SA_RUN_STATUS: Final = "RunStatus"
 SA_TOOLS: Final = "Tools"
+SA_JOB_RETRIES: Final = "JobRetries"
 
 # HTTP
 WORKER_INCARNATION_HEADER: Final = "X-Runlane-Incarnation"
@@ -114,8 +112,6 @@ DELIVER_PREFIX: Final = "deliver/"
 
 WORK_ID_PREFIX: Final = "work_item:"
 """Optional prefix of a work item id in requests. Logs include it; responses do not."""
-HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
-"""Environment variable that identifies a handler process and its descendants."""
 
 _EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1").bytes
 
@@ -154,19 +150,6 @@ def run_workflow_id(run_id: UUID) -> str:
 def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
     """Return the id of a shard: a child workflow that runs part of the jobs of a large scan step."""
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
-
-
-def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the Temporal workflow that dispatches the background tasks of one queue.
-
-    `lane` is the queue's name: `extraction` or `general`.
-    """
-    return f"work/{lane}"
-
-
-def work_queue(worker: str) -> str:
-    """Return the name of the Temporal task queue that belongs to one background-task worker process."""
-    return f"work.{worker}"
 
 
 def sweep_schedule_id(sweep: str) -> str:
@@ -210,11 +193,9 @@ def shared_scan_queue(toolset: str) -> str:
 
 
 def queue_label(queue: str) -> str:
-    """Convert a Temporal task queue's name to a metric label without ids: `work.<worker>` becomes `work`."""
+    """Convert a Temporal task queue's name to a metric label without ids, such as `scan.probe`."""
     if queue.startswith(SCAN_QUEUE_PREFIX):
         return SCAN_QUEUE_PREFIX + queue.rpartition(".")[2]
-    if queue.startswith(work_queue("")):
-        return "work"
     return queue if queue in (CORE_QUEUE, RESULT_QUEUE, SWEEP_QUEUE, DELIVERY_QUEUE) else "other"
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Severity(StrEnum):
-    """The notification severity of an event. Events with `NONE` are not sent to people or integrations."""
+    """The notification severity of an event. Events with `NONE` create no notifications."""
 
     NONE = "none"
     INFO = "info"
@@ -58,10 +58,24 @@ def is_subscribed(lane: Lane, event_type: str) -> bool:
     return domains is None or event_type.partition(".")[0] in domains
 
 
+_CAUSED_BY_DELIVERIES: Final = (
+    "integration.delivery.",
+    "integration.endpoint.",
+    "integration.sync.",
+    "integration.ticket.",
+)
+
+
+def is_deliverable(event_type: str) -> bool:
+    """Return whether integrations may receive an event type. Those caused by deliveries would loop."""
+    return is_subscribed(Lane.INTEGRATIONS, event_type) and not event_type.startswith(_CAUSED_BY_DELIVERIES)
+
+
 AUDIT_ACTIONS: Final = frozenset(
     (
         "api_key.created",
         "api_key.revoked",
+        "asset.deleted",
         "asset_group.created",
         "asset_group.deleted",
         "asset_group.updated",
@@ -104,7 +118,8 @@ AUDIT_ACTIONS: Final = frozenset(
         "workspace.api_key.rotated",
         "workspace.config.updated",
         "workspace.created",
+        "workspace.deleted",
         "workspace.updated",
     )
 )
-"""The 45 audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""
+"""The audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""

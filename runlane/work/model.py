@@ -10,7 +10,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
-from runlane.events import scrub_text
+from runlane.events import scrub_excerpt
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
@@ -70,6 +70,7 @@ class WorkClaimRequest:
     capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
     is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
+    recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +144,8 @@ class AttemptFailure:
     delay: timedelta = timedelta(0)
     reason: str = "permanent"
     usage: Mapping[str, float] = field(default_factory=dict)
+    error_code: str = "work.permanent"
+    error_type: str | None = None  # The class of the handler's exception.
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +243,7 @@ def encode_progress(value: Mapping[str, object] | None) -> str | None:
 
 def clean_error(error: str) -> str:
     """Mask credentials in an error message, then truncate and sanitize it. The result is never empty."""
-    return str(sanitize_json(scrub_text(error)[:MAX_ERROR_CHARS])) or "The error has no message."
+    return str(sanitize_json(scrub_excerpt(error, MAX_ERROR_CHARS))) or "The error has no message."
 
 
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:

@@ -61,6 +61,7 @@ SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < 
      + (SELECT count(*) FROM outbox_batches WHERE last_seq IS NULL)
      + (SELECT count(*) FROM commands WHERE done_at IS NULL)
      + (SELECT count(*) FROM pending_triggers)
+     + (SELECT count(*) FROM pending_fan_outs)
      + (SELECT count(*) FROM target_summaries WHERE stale_since IS NOT NULL)
      + (SELECT count(*) FROM deliveries WHERE state = 'pending' AND ($1 OR digest IS NULL))
 """
@@ -276,7 +277,7 @@ async def open_bus_run(
     options = PlatformOptions(
         folder, processes=("core", "results", "lanes"), guarded=True, fork_server=fork_server
     )
-    environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
+    environment = {**env, "RUNLANE_LOG_LEVEL": "info", "RUNLANE_ENABLE_NOOP_TOOL": "true", **planned.settings}
     async with open_webhook_log() as webhooks, open_platform(options, environment) as platform:
         pool = await open_pool(
             platform.settings.database_system_url, size=PUBLISHERS + 3, name="chaos", min_size=0

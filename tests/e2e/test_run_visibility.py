@@ -103,8 +103,6 @@ async def test_history_events_have_summaries(installation: Installation, run_id:
     ]
     for child in children:
         events += await fetch_events(installation, child)
-    # The SDK offers no summary for the marker of a workflow patch.
-    events = [event for event in events if event.marker_recorded_event_attributes.marker_name != "core_patch"]
     summarized = [event for event in events if event.event_type in SUMMARIZED]
 
     assert children
@@ -238,9 +236,11 @@ async def test_planted_secrets_appear_in_no_event_log_history_or_delivery(
     ]
     # These show that the credentials did reach the places that were searched.
     traces = [
-        ("deliveries", "--password"),
+        ("deliveries", '"error_type":"CalledProcessError"'),
+        ("table work_item_details", "--password"),
+        ("table work_item_details", "postgresql://bob:***@db.test"),
         ("deliveries", "the password is ***"),
-        ("stream", "--password"),
+        ("stream", "CalledProcessError"),
         ("log work", "curl -u ana:*** https"),
         ("table outbox_batches", "curl -u ana:*** before"),
         ("table http_responses", "hello ***"),

@@ -13,14 +13,13 @@ from tests.replay.sandbox import SANDBOX
 from tests.support.paths import ROOT
 from workflows.registration import WORKFLOWS
 
-DISPATCH_MODULES = {"workflows.dispatcher", "workflows.policies"}
+DISPATCH_MODULES = {"workflows.dispatcher", "workflows.progress", "workflows.policies"}
 SANDBOXED = {
     "RunWorkflow": DISPATCH_MODULES,
     "StepShard": DISPATCH_MODULES,
     "SweepWorkflow": set[str](),
     "ScheduleFiringWorkflow": {"workflows.policies"},
     "DeliverWorkflow": set[str](),
-    "WorkLane": set[str](),
 }
 """The modules that must be sandboxed in addition to each workflow's own."""
 

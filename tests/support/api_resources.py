@@ -9,6 +9,7 @@ from api.worker import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.factories import insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
@@ -119,6 +120,7 @@ async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str
     sent = await caller.http.post(f"/v1/integrations/{ids['integration_id']}/test")
     ids["import_id"] = (await caller.http.post("/v1/imports")).json()["run_id"]
     ids["delivery_id"] = sent.json()["id"]
+    ids["session_id"] = await insert_session(harness.pool, ids["member_id"])
     return ids | await _insert_internal_resources(harness, caller.workspace_id, run)
 
 
@@ -146,7 +148,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
            INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
                                         first_seen, last_seen)
            SELECT $1, id, 'c', 'c', 'low', sha256(n::text::bytea), now(), now()
-           FROM asset, generate_series(1, 2) n RETURNING id""",
+           FROM asset, generate_series(1, 2) n RETURNING id, asset_id""",
         workspace_id,
     )
     one, other = (str(row["id"]) for row in rows)
@@ -156,7 +158,12 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
            RETURNING id""",
         one,
     )
-    return {"finding_id": one, "other_finding_id": other, "service_id": str(service)}
+    return {
+        "finding_id": one,
+        "other_finding_id": other,
+        "service_id": str(service),
+        "asset_id": str(rows[0]["asset_id"]),
+    }
 
 
 async def _insert_subject(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:

@@ -33,7 +33,7 @@ REQUIRED_SETTINGS: Final = {
     "lanes": (*_LISTENER, "redis_url"),
     "core": _WORKER,
     "results": (*_WORKER, "s3_endpoint"),
-    "queue": _LISTENER,
+    "queue": ("database_system_url", "database_direct_url"),
     "scan": ("api_url", "state_dir"),
 }
 """The settings that each process checks at startup."""
@@ -153,7 +153,7 @@ async def migrate_database(
         await (apply_migrations or upgrade)(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
-        await seed_tools(pool)
+        await seed_tools(pool, enable_noop=settings.enable_noop_tool)
     finally:
         await pool.close()
     if settings.s3_endpoint:

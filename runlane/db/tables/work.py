@@ -42,6 +42,7 @@ work_items = table(
     nullable("ended_at", Timestamp),
     nullable("archived_at", Timestamp),
     required("aged", sa.Integer, default="0"),  # Priority gained through ageing.
+    required("earlier_attempts", sa.Integer, default="0"),  # Claims before the latest manual retry.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
@@ -51,7 +52,7 @@ work_items = table(
     index("work_items_lost", "losses", where="losses > 0 AND ended_at IS NULL"),
     index(
         "work_items_runnable",
-        "lane, priority, workspace_id, run_after, id",
+        "lane, workspace_id, priority DESC, run_after, id",
         where="ended_at IS NULL AND lease_expires_at IS NULL AND open_deps = 0",
     ),
     index("work_items_leases", "lease_expires_at, workspace_id", where="lease_expires_at IS NOT NULL"),

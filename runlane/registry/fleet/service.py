@@ -20,7 +20,6 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-import orjson
 from sqlalchemy import Update, bindparam, case, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -31,7 +30,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.crud import require_found
+from runlane.db.crud import Quota, require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -47,6 +46,7 @@ from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.targets.networks import pin_network_by_id
 from runlane.workspaces.api_keys import hash_secret
+from runlane.workspaces.issuers import revoke_workers
 
 ALIVE_S: Final = 10.0
 """A new process cannot take over a worker's identity if the old process was seen within this interval."""
@@ -110,6 +110,7 @@ class WorkerScope:
 
     workspace_id: UUID | None
     network_id: UUID | None = None
+    key_id: UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +207,18 @@ async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext 
     """Return the workspace and task queue of a job batch, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
+
+
+async def reserve_enrollment(conn: Connection, workspace_id: UUID, maximum: int) -> None:
+    """Check that a workspace may enroll another scan worker, or raise `Conflict` (`worker.too_many`).
+
+    Workers that have been offline for an hour do not count, so that replaced hosts need no cleanup.
+    """
+    is_recent = or_(
+        workers.c.status != WorkerStatus.OFFLINE, workers.c.heartbeat_at > _NOW - timedelta(hours=1)
+    )
+    is_enrolled = (workers.c.status != WorkerStatus.REVOKED, workers.c.deleted_at.is_(None))
+    await Quota("worker", workers, maximum).reserve(conn, workspace_id, is_recent, *is_enrolled)
 
 
 async def enroll(
@@ -406,15 +419,10 @@ async def revoke_worker(
     Raises:
         NotFound: `worker.not_found`.
     """
-    statement = update_worker(workspace_id, worker_id).values(status="revoked", stream_seen_at=None)
-    if not await query.execute(conn, statement):
+    if not await revoke_workers(conn, workspace_id, workers.c.id == worker_id, audit):
         await _get_status(conn, workspace_id, worker_id)
         return False
-    message = orjson.dumps({"kind": "revoked", "worker": str(worker_id)}).decode()
-    await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, message)))
-    await notify_gateways(conn, worker_id)
     await routing.recover_jobs(conn, [worker_id])
-    await audit_change(conn, AuditAction.WORKER_REVOKE, workspace_id, worker_id, audit)
     return True
 
 

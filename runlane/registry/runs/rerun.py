@@ -138,7 +138,7 @@ async def rerun_job(
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.not_final` if the job has not ended; `job.no_target` if the job's target was deleted;
+        Conflict: `job.not_final` if the job has not ended; `job.no_target` if its target or asset is gone;
             `run.imported` if the run was a file import.
         Invalid: As for `start_run`, if a new run is needed.
     """
@@ -149,8 +149,10 @@ async def rerun_job(
             "first.",
             code="job.not_final",
         )
-    if job.target_id is None:
-        raise Conflict(f"The target of job '{job_id}' was deleted. Start a new run.", code="job.no_target")
+    if job.asset_id is None and job.subject_id != job.target_id:
+        raise Conflict(
+            f"The target or asset of job '{job_id}' was deleted. Start a new run.", code="job.no_target"
+        )
     run = await lock_run(conn, workspace_id, job.run_id)
     if not merge_only:
         _refuse_import(run)
@@ -374,7 +376,7 @@ async def _retried_event(conn: Connection, job: JobSnapshot, copy_id: UUID, audi
         attempt=job.attempt,
         failures=job.failures,
         due_at=due_at.isoformat(),
-        error=None,
+        error_code=None,
         retry_job_id=copy_id,
     )
     return envelope(

@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
-from asyncio import to_thread
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -16,6 +15,7 @@ from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.offload import run_in_thread
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
@@ -218,7 +218,9 @@ async def import_targets(
     """
     space = await get_address_space(conn, workspace_id, request.network)
     # Parsing a large file would block the event loop.
-    file = await to_thread(read_targets, request.text, request.format, space.cidrs, is_bound=space.is_bound)
+    file = await run_in_thread(
+        workspace_id, lambda: read_targets(request.text, request.format, space.cidrs, is_bound=space.is_bound)
+    )
     if file.errors:
         return ImportResult(0, 0, 0, file.errors)
     rows = await conn.fetch(
@@ -245,7 +247,10 @@ async def create_imported_targets(
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
     added = [row for row in rows if row["is_new"]]
-    await outbox.insert(conn, _created_events(workspace_id, network_id, added, actor))
+    events = await run_in_thread(
+        workspace_id, lambda: _created_events(workspace_id, network_id, added, actor)
+    )
+    await outbox.insert(conn, events)
     return len(added)
 
 
@@ -383,13 +388,8 @@ async def delete_target(
         NotFound: `target.not_found`.
         Conflict: `target.busy`, an unfinished run includes the target.
     """
-    # This lock conflicts with the foreign key check of a run that is being started.
-    statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update()
-    row = await query.fetch_optional(conn, statement, TargetRow)
-    target = require_found(row, "target", target_id, _NOT_FOUND_HINT)
-    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
-        detail = f"Target '{target.value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
-        raise Conflict(detail, code="target.busy")
+    await lock_idle_target(conn, workspace_id, target_id)
+    target = await get_target(conn, workspace_id, target_id)
     mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
     await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
     await query.execute(
@@ -404,6 +404,16 @@ async def delete_target(
     )
     await outbox.insert(conn, [event])
     return target
+
+
+async def lock_idle_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> None:
+    """Keep runs from starting on a target until the transaction ends. Raise `target.busy` if one is open."""
+    # This lock conflicts with the foreign key check of a run that is being started.
+    statement = select(targets.c.value).filter_by(workspace_id=workspace_id, id=target_id).with_for_update()
+    value = await query.fetch_value(conn, statement)
+    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
+        detail = f"Target '{value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
+        raise Conflict(detail, code="target.busy")
 
 
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:

@@ -42,7 +42,7 @@ SERVICE_SCRIPTS: Final = {
     "vnc": ("vnc-info",),
     "x11": ("x11-access",),
 }
-_TLS_SCRIPTS: Final = ("ssl-dh-params", "ssl-heartbleed", "ssl-poodle", "sslv2")
+TLS_SCRIPTS: Final = ("ssl-dh-params", "ssl-heartbleed", "ssl-poodle", "sslv2")
 
 
 def _select_scripts(job: ToolJob, options: ToolOptions) -> list[str]:
@@ -51,7 +51,7 @@ def _select_scripts(job: ToolJob, options: ToolOptions) -> list[str]:
         scripts.clear()
     elif job.service == "http" and options.flag("default_logins", default=False):
         scripts.append("http-default-accounts")
-    return [*scripts, *(_TLS_SCRIPTS if job.tls else ())]
+    return [*scripts, *(TLS_SCRIPTS if job.tls else ())]
 
 
 def _skip_reason(job: ToolJob, options: ToolOptions) -> str | None:

@@ -189,7 +189,7 @@ def test_prometheus_reaches_the_metrics_ports_and_scan_workers_do_not(compose: C
 def test_ports_are_published_only_on_loopback(compose: Compose) -> None:
     published = {name: entry.ports for name, entry in compose.services.items() if entry.ports}
 
-    assert set(published) == {"api", "temporal-ui"}
+    assert set(published) == {"api", "temporal-ui-proxy"}
     assert all(port.startswith("127.0.0.1:") for ports in published.values() for port in ports)
 
 
@@ -264,7 +264,7 @@ def test_temporal_has_the_same_settings_embedded_and_in_compose() -> None:
 def test_search_attributes_are_the_same_embedded_and_in_compose() -> None:
     script = (ROOT / "deploy" / "temporal-namespace.sh").read_text()
 
-    assert dict(re.findall(r"(\w+):(Keyword\w*)", script)) == dict(SEARCH_ATTRIBUTES)
+    assert dict(re.findall(r"(\w+):(Keyword\w*|Int)", script)) == dict(SEARCH_ATTRIBUTES)
 
 
 def test_the_image_has_the_tested_versions_and_none_of_the_embedded_servers() -> None:
