@@ -92,7 +92,8 @@ async def _throughput(session: Session) -> list[Bound]:
 
 
 async def _deliveries(session: Session) -> list[Bound]:
-    return (await deliveries.measure(session.platform, session.pool)).bounds()
+    latency = await deliveries.measure(session.platform, session.pool)
+    return latency.bounds() + await deliveries.measure_burst(session.platform, session.pool)
 
 
 async def _bus(session: Session) -> list[Bound]:

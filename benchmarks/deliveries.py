@@ -1,4 +1,4 @@
-"""The effect of an unresponsive endpoint on deliveries to other endpoints.
+"""The effect of an unresponsive endpoint, or of a burst of events, on deliveries to other endpoints.
 
 Latency is measured from the outbox insert to the webhook's arrival.
 """
@@ -33,16 +33,23 @@ from runlane.integrations.secrets import IntegrationRef
 from runlane.integrations.service import NewIntegration
 from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S
 from runlane.integrations.transports.webhook_signing import generate_signing_key
+from runlane.workspaces.service import create_workspace
 
-ENDPOINTS: Final = 50
-EVENTS: Final = 11
-"""Per round, which gives more than 500 deliveries."""
+ENDPOINTS: Final = integration_service.QUOTA.maximum
+EVENTS: Final = 23
+"""Per round, which gives more than 200 deliveries."""
 
 WARM_UP_EVENTS: Final = 3
 MAX_SPACING_S: Final = 2.0
 PAUSE_S: Final = 0.2
 """The next event follows this long after the previous one has arrived everywhere or is that old."""
 ROUNDS: Final = 5
+
+BURST_EVENTS: Final = 10_000
+QUIET_EVENTS: Final = 230
+BURST_LEAD_S: Final = 3.0
+"""The burst gets this long to fill the stream before the quiet workspace publishes."""
+MAX_BESIDE_BURST_S: Final = 30.0
 
 LIMIT_S: Final = 120.0
 MAX_SLOWDOWN: Final = 0.2
@@ -107,37 +114,24 @@ async def _round(
     platform: Platform, pool: Pool, receivers: _Receivers, events: int, *, has_dead: bool
 ) -> list[float]:
     """Return the latencies of deliveries to healthy endpoints, in ms."""
-    keyring, workspace_id = (
-        Keyring.from_passphrases(platform.settings.secret_key_texts),
-        platform.workspace_id,
-    )
+    workspace_id = platform.workspace_id
     receivers.arrived.clear()
     receivers.round_ended.clear()
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""
-    integrations: list[IntegrationRef] = []
-    async with pool.acquire() as conn, conn.transaction():
-        for path in paths:
-            config = {"url": f"http://127.0.0.1:{receivers.port}{path}"}
-            request = NewIntegration(
-                workspace_id, IntegrationKind.WEBHOOK, path, config,
-                events=["job.*"], signing_key=generate_signing_key(),
-            )  # fmt: skip
-            row = await integration_service.create_integration(conn, request, keyring, AuditContext())
-            integrations.append(IntegrationRef(workspace_id, row.id))
+    integrations = await _add_webhooks(platform, pool, workspace_id, receivers.port, paths)
     sent: dict[UUID, float] = {}
     healthy = paths[1:]
     await wait_until_drained(pool)
     for _ in range(events):
         await asyncio.sleep(PAUSE_S)
         began = time.perf_counter()
-        sent[await _publish(pool, workspace_id)] = began
+        [event_id] = await _publish(pool, workspace_id, 1)
+        sent[event_id] = began
         with suppress(TimeoutError):
             await asyncio.wait_for(receivers.wait_for(healthy, len(sent)), MAX_SPACING_S)
     await asyncio.wait_for(receivers.wait_for(healthy, events), LIMIT_S)
-    async with pool.acquire() as conn, conn.transaction():
-        for integration in integrations:
-            await integration_service.delete_integration(conn, integration, AuditContext())
+    await _delete_webhooks(pool, integrations)
     receivers.round_ended.set()
     await wait_until(lambda: pool.fetchval(_SENDERS_HAVE_ENDED))
     return [
@@ -145,17 +139,62 @@ async def _round(
     ]
 
 
-async def _publish(pool: Pool, workspace_id: UUID) -> UUID:
-    job_id = uuid4()
-    payload = JobCancelled(
-        job_id=job_id, run_id=uuid4(), step_id="bench", tool_id="noop", attempt=0, reason=None
-    )
-    event = envelope(
-        EVENT_CATALOG.job.cancelled, payload, workspace_id=workspace_id, subject=names.job_subject(job_id)
-    )
+async def measure_burst(platform: Platform, pool: Pool) -> list[Bound]:
+    """Time a workspace's deliveries while another sends a burst to as many webhooks as its quota allows."""
     async with pool.acquire() as conn, conn.transaction():
-        await outbox.insert(conn, [event])
-    return event.id
+        quiet = await create_workspace(conn, "quiet")
+    async with _receivers() as receivers:
+        paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
+        integrations = await _add_webhooks(platform, pool, platform.workspace_id, receivers.port, paths)
+        integrations += await _add_webhooks(platform, pool, quiet, receivers.port, ["/quiet"])
+        for burst in (0, BURST_EVENTS):
+            receivers.arrived.clear()
+            await _publish(pool, platform.workspace_id, burst)
+            await asyncio.sleep(BURST_LEAD_S)
+            began = time.perf_counter()
+            await _publish(pool, quiet, QUIET_EVENTS)
+            await asyncio.wait_for(receivers.wait_for(["/quiet"], QUIET_EVENTS), LIMIT_S)
+            first, *_, last = (at - began for at in receivers.arrived["/quiet"].values())
+            announce(f"beside a burst of {burst:,}: first delivery after {first:.1f} s, last {last:.1f} s")
+        await _delete_webhooks(pool, integrations)
+        await wait_until_drained(pool)
+    return [Bound(f"{QUIET_EVENTS} deliveries beside a burst", last, MAX_BESIDE_BURST_S, False, "s")]
+
+
+async def _add_webhooks(
+    platform: Platform, pool: Pool, workspace_id: UUID, port: int, paths: list[str]
+) -> list[IntegrationRef]:
+    keyring, integrations = Keyring.from_passphrases(platform.settings.secret_key_texts), []
+    async with pool.acquire() as conn, conn.transaction():
+        for path in paths:
+            request = NewIntegration(
+                workspace_id, IntegrationKind.WEBHOOK, path, {"url": f"http://127.0.0.1:{port}{path}"},
+                events=["job.*"], signing_key=generate_signing_key(),
+            )  # fmt: skip
+            row = await integration_service.create_integration(conn, request, keyring, AuditContext())
+            integrations.append(IntegrationRef(workspace_id, row.id))
+    return integrations
+
+
+async def _delete_webhooks(pool: Pool, integrations: list[IntegrationRef]) -> None:
+    for integration in integrations:
+        async with pool.acquire() as conn, conn.transaction():
+            await integration_service.delete_integration(conn, integration, AuditContext())
+
+
+async def _publish(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]:
+    events, run_id = [], uuid4()
+    for _ in range(count):
+        payload = JobCancelled(
+            job_id=uuid4(), run_id=run_id, step_id="bench", tool_id="noop", attempt=0, reason=None
+        )
+        subject = names.job_subject(payload.job_id)
+        events.append(
+            envelope(EVENT_CATALOG.job.cancelled, payload, workspace_id=workspace_id, subject=subject)
+        )
+    async with pool.acquire() as conn, conn.transaction():
+        await outbox.insert(conn, events)
+    return [event.id for event in events]
 
 
 @asynccontextmanager

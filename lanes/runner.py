@@ -53,7 +53,7 @@ MONITORED_LOOPS: Final = (
 BackgroundTask = Callable[[asyncio.Event], Awaitable[None]]
 """A loop that runs until the event is set and raises if it cannot continue."""
 
-TASK_POOL_SIZE: Final = 11
+TASK_POOL_SIZE: Final = 10
 """One connection per pooled task and one per listener, so no task waits for another."""
 
 
@@ -81,7 +81,6 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "blackouts": partial(backlogs.run_blackouts, pool),
         "project_membership": partial(poll, partial(backlogs.evaluate_projects, pool)),
         "scan_events": partial(backlogs.run_scan_events, pool),
-        "fan_out": partial(poll, partial(backlogs.fan_out_events, pool)),
         "summaries": partial(run_summaries, pool),
         "reports": partial(run_reports, pool, config),
     }

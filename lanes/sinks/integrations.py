@@ -9,7 +9,7 @@ from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
 from runlane.events.policy import is_deliverable
-from runlane.integrations import deliveries, fan_out
+from runlane.integrations import deliveries
 
 
 class IntegrationsSink(Sink):
@@ -18,10 +18,13 @@ class IntegrationsSink(Sink):
     def accepts(self, event_type: str) -> bool:
         return is_deliverable(event_type)
 
+    async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
+        return await deliveries.choose_batch_size(conn, events)
+
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         """Return only the events whose workspace already had an integration when the event occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
         return [e for e in events if (start := since.get(e.envelope.workspace_id)) and e.time >= start]
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        await fan_out.enqueue_or_defer(conn, events)
+        await deliveries.enqueue_deliveries(conn, [deliveries.OutboundEvent(event) for event in events])

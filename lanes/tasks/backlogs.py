@@ -1,15 +1,14 @@
 """Background tasks that make large database changes in small chunks, one transaction per chunk.
 
 The tasks interrupt jobs when a no-scan period begins, apply bulk operations to jobs, update which assets
-belong to each project, emit the events of finished runs, and create the deliveries of bursts of events. Any
-number of processes can run the tasks at once.
+belong to each project, and emit the events of finished runs. Any number of processes can run the tasks at
+once.
 """
 
 import asyncio
 from datetime import timedelta
 from functools import partial
 from typing import Final
-from uuid import UUID
 
 import structlog
 
@@ -17,7 +16,6 @@ from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.listener import run_on_notify
-from runlane.integrations import fan_out
 from runlane.projects import membership
 from runlane.registry.jobs import preemption
 from runlane.registry.runs import bulk
@@ -99,14 +97,3 @@ async def emit_scan_events(pool: Pool) -> bool:
     """
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)
-
-
-async def fan_out_events(pool: Pool) -> bool:
-    """Create one chunk of deferred deliveries for each workspace. Return False if none were created."""
-    after, has_advanced = UUID(int=0), False
-    async with pool.acquire() as conn:
-        while workspace_id := await fan_out.find_next_workspace(conn, after):
-            async with conn.transaction():
-                has_advanced |= await fan_out.fan_out_chunk(conn, workspace_id)
-            after = workspace_id
-    return has_advanced

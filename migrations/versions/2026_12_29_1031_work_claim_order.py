@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "1031_work_claim_order"
-down_revision = "1030_fan_outs"
+down_revision = "1020_summary_fill_factor"
 
 SQL = """
 DROP INDEX work_items_runnable;

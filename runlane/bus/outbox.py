@@ -324,14 +324,6 @@ WHERE length_before < {MAX_READ_LENGTH}
 ORDER BY last_seq
 """
 
-_READ_SELECTED: Final = f"""
-SELECT {_COLUMNS} FROM outbox_batches
-WHERE workspace_id = $1 AND last_seq = ANY(ARRAY(
-  SELECT (SELECT last_seq FROM outbox_batches WHERE last_seq >= wanted ORDER BY last_seq LIMIT 1)
-  FROM unnest($2::bigint[]) AS wanted))
-ORDER BY last_seq
-"""
-
 UNSEQUENCED_EVENTS: Final = "(SELECT coalesce(sum(size), 0) FROM outbox_batches WHERE last_seq IS NULL)"
 """SQL for the number of events without a sequence number. Uses the index outbox_unsequenced."""
 
@@ -393,12 +385,6 @@ async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusE
     # Uses the index outbox_by_sequence.
     rows = await conn.fetch(_READ_RANGE, first, last, limit)
     return [event for row in rows for event in to_events(row) if first <= event.sequence <= last][:limit]
-
-
-async def read_selected(conn: Connection, workspace_id: UUID, sequences: Sequence[int]) -> list[BusEvent]:
-    """Read a workspace's events with these sequence numbers, in order. Pruned events are omitted."""
-    rows, wanted = await conn.fetch(_READ_SELECTED, workspace_id, sequences), set(sequences)
-    return [event for row in rows for event in to_events(row) if event.sequence in wanted]
 
 
 async def get_event_id(conn: Connection, number: int) -> UUID | None:

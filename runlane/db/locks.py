@@ -11,7 +11,6 @@ from uuid import UUID
 from runlane.db.connection import Connection
 
 RELAY_ITERATION: Final = "relay.turn"
-FAN_OUT: Final = "fan_out"
 SCAN_EVENTS: Final = "scan_events"
 SUMMARIES: Final = "summaries"
 

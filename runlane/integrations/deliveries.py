@@ -41,6 +41,12 @@ OVERDUE_AFTER: Final = timedelta(minutes=1)
 DIGEST_MARGIN: Final = timedelta(seconds=5)
 """The delay between the end of a digest's window and its delivery."""
 
+MAX_ROWS_PER_BATCH: Final = 2_000
+"""The most deliveries that the lane creates in one transaction."""
+
+MAX_DATA_PER_BATCH: Final = 2_000_000
+"""The most event data that the lane turns into deliveries in one transaction, in characters of JSON."""
+
 DISABLED_REASON: Final = "The integration was disabled."
 
 
@@ -87,21 +93,26 @@ class Subscriber:
 
 @dataclass(frozen=True, slots=True)
 class _Draft:
-    """A message for an integration, before it is inserted into the `deliveries` table.
+    """A message that becomes one row of the `deliveries` table per subscriber.
 
     `digest` and `due_at` are set only for a summary of several events, which is sent after a delay.
     """
 
-    subscriber: Subscriber
+    subscribers: list[Subscriber]
     events: list[OutboundEvent]
     digest: str | None = None
     due_at: datetime | None = None
 
 
-_SUBSCRIBERS: Final = """
+_LOCK_SUBSCRIBERS: Final = """
 SELECT id, workspace_id, kind, events, min_severity, status, version, created_at FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
-ORDER BY id
+ORDER BY id FOR NO KEY UPDATE
+"""
+
+_COUNT_SUBSCRIBERS: Final = """
+SELECT workspace_id, count(*) FROM integrations
+WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_id
 """
 
 _SUBSCRIPTION_STARTS: Final = """
@@ -132,18 +143,22 @@ CROSS JOIN LATERAL (
 
 _LEVELS: Final = ", ".join(f"'{severity}'" for severity in SEVERITY_ORDER)
 
+# A message is sent and parsed once, however many integrations receive it.
 _INSERT: Final = """
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events, due_at,
    state, ended_at, error)
-SELECT r.workspace_id, r.integration_id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body::jsonb,
+SELECT r.workspace_id, i.id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body,
   r.digest, r.events, coalesce(r.due_at, clock_timestamp()),
-  CASE WHEN r.enabled THEN 'pending' ELSE 'skipped' END,
-  CASE WHEN NOT r.enabled THEN clock_timestamp() END, CASE WHEN NOT r.enabled THEN $13::text END
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[], $8::text[],
-            $9::text[], $10::int[], $11::timestamptz[], $12::boolean[])
-  AS r (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events,
-        due_at, enabled)
+  CASE WHEN i.is_disabled THEN 'skipped' ELSE 'pending' END,
+  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $13::text END
+FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[],
+            $8::text[]::jsonb[], $9::text[], $10::int[], $11::timestamptz[])
+  AS r (workspace_id, integration_ids, event_id, type, severity, subject, sequence, body, digest, events,
+        due_at)
+CROSS JOIN LATERAL (
+  SELECT id, id = ANY($12::uuid[]) AS is_disabled
+  FROM unnest(string_to_array(r.integration_ids, ',')::uuid[]) AS id) AS i
 """
 
 _INSERT_INDIVIDUAL: Final = f"{_INSERT} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
@@ -170,13 +185,26 @@ async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UU
     return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
 
 
-async def find_subscribers(
-    conn: Connection, events: Sequence[OutboundEvent], *, lock: bool = False
+async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
+    """Return how many events, from the start of `events`, to turn into deliveries in one transaction."""
+    workspace_ids = list({event.envelope.workspace_id for event in events})
+    counts = {row[0]: row[1] for row in await conn.fetch(_COUNT_SUBSCRIBERS, workspace_ids)}
+    rows = length = 0
+    for index, event in enumerate(events):
+        if count := counts.get(event.envelope.workspace_id):
+            rows += count
+            length += len(encode_json(event.envelope.data))
+            if rows > MAX_ROWS_PER_BATCH or length > MAX_DATA_PER_BATCH:
+                return max(1, index)
+    return len(events)
+
+
+async def _lock_subscribers(
+    conn: Connection, events: Sequence[OutboundEvent]
 ) -> dict[OutboundEvent, list[Subscriber]]:
     """Return the integrations that receive each event. Events that none receives are omitted."""
-    statement = f"{_SUBSCRIBERS} FOR NO KEY UPDATE" if lock else _SUBSCRIBERS
     workspace_ids = list({event.workspace_id for event in events})
-    subscribers = await query.fetch_all(conn, statement, Subscriber, workspace_ids)
+    subscribers = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
 
     @cache
     def select(workspace_id: UUID, event_type: str, severity: Severity) -> list[Subscriber]:
@@ -204,10 +232,12 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     For a chat, many similar events are combined into one summary message (a digest). The digest has the
     id of the first of these events, and shows the most severe one.
     """
-    matches = await find_subscribers(conn, events, lock=True)
+    matches = await _lock_subscribers(conn, events)
     if not matches:
         return
-    chats = {each.id for found in matches.values() for each in found if each.kind in CHAT_KINDS}
+    matched = {each.id: each for found in matches.values() for each in found}
+    chats = {each.id for each in matched.values() if each.kind in CHAT_KINDS}
+    disabled = [each.id for each in matched.values() if each.status != "active"]
     for_chats = [event for event, found in matches.items() if any(each.id in chats for each in found)]
     windows = await _assign_digest_windows(conn, for_chats) if chats else {}
     existing = set()
@@ -217,18 +247,22 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     digests: dict[tuple[UUID, str], _Draft] = {}
     for event, subscribers in matches.items():
         started_at = windows.get(event.event_id)
+        if direct := [each for each in subscribers if started_at is None or each.id not in chats]:
+            individual.append(_Draft(direct, [event]))
+        if started_at is None:
+            continue
         for subscriber in subscribers:
-            if started_at is None or subscriber.id not in chats:
-                individual.append(_Draft(subscriber, [event]))
-            elif (subscriber.id, event.event_id) not in existing:
+            if subscriber.id in chats and (subscriber.id, event.event_id) not in existing:
                 # The version keeps new events out of a digest that was skipped by disabling.
                 key = f"{event.type}/{event.run_id}/{started_at.isoformat()}/{subscriber.version}"
-                empty = _Draft(subscriber, [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
+                empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
                 digests.setdefault((subscriber.id, key), empty).events.append(event)
     for statement, drafts in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, list(digests.values()))):
         if drafts:
-            await conn.execute(statement, *zip(*map(_to_values, drafts), strict=True), DISABLED_REASON)
-    await schedule_senders(conn, sorted({draft.subscriber.id for draft in (*individual, *digests.values())}))
+            await conn.execute(
+                statement, *zip(*map(_to_values, drafts), strict=True), disabled, DISABLED_REASON
+            )
+    await schedule_senders(conn, sorted(matched))
 
 
 async def skip_pending_deliveries(
@@ -370,7 +404,7 @@ def _to_values(draft: _Draft) -> tuple[object, ...]:
     most_severe = max(draft.events, key=lambda event: SEVERITY_ORDER.index(event.severity))
     return (
         first.workspace_id,
-        draft.subscriber.id,
+        ",".join(str(each.id) for each in draft.subscribers),
         first.event_id,
         first.type,
         most_severe.severity,
@@ -380,5 +414,4 @@ def _to_values(draft: _Draft) -> tuple[object, ...]:
         draft.digest,
         len(draft.events),
         draft.due_at,
-        draft.subscriber.status == "active",
     )

@@ -30,7 +30,8 @@ from runlane.integrations.deliveries import schedule_senders, skip_pending_deliv
 from runlane.integrations.model import IntegrationKind, find_filter_errors
 from runlane.integrations.secrets import IntegrationRef
 
-QUOTA: Final = Quota("integration", integrations, 100)
+QUOTA: Final = Quota("integration", integrations, 10)
+"""Low, because an event costs the shared integrations lane one row per integration, even a disabled one."""
 
 ORDERS: Final[Orders] = {"created_at": (integrations.c.id,), "name": (integrations.c.name, integrations.c.id)}
 NOT_FOUND_HINT: Final = "List integrations with `runlane integration list`."

@@ -61,7 +61,6 @@ SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < 
      + (SELECT count(*) FROM outbox_batches WHERE last_seq IS NULL)
      + (SELECT count(*) FROM commands WHERE done_at IS NULL)
      + (SELECT count(*) FROM pending_triggers)
-     + (SELECT count(*) FROM pending_fan_outs)
      + (SELECT count(*) FROM target_summaries WHERE stale_since IS NOT NULL)
      + (SELECT count(*) FROM deliveries WHERE state = 'pending' AND ($1 OR digest IS NULL))
 """

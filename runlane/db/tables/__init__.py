@@ -71,7 +71,6 @@ from runlane.db.tables.outbound import (
     delivery_windows,
     integration_secrets,
     integrations,
-    pending_fan_outs,
 )
 from runlane.db.tables.policies import (
     blackout_windows,
@@ -138,7 +137,7 @@ __all__ = [
     "lane_checkpoints", "lane_inbox", "lane_reports", "limit_claims",
     "limit_waiters", "limits", "members", "metadata", "notification_mutes", "notification_rules",
     "notification_state", "notifications", "operations", "outages", "outbox_batches", "pauses",
-    "pending_fan_outs", "pending_scan_events",
+    "pending_scan_events",
     "pending_summary_runs", "pending_triggers", "permission_groups", "port_observations", "ports",
     "project_assets", "project_scopes", "projects", "rate_shares", "rate_waiters", "rates", "run_needs",
     "run_observations", "run_shards", "run_steps",

@@ -127,13 +127,3 @@ delivery_windows = table(
     unique("workspace_id", "type", "run_id", nulls_equal=True),
     index("delivery_windows_started", "started_at"),
 )
-
-# A chunk of a burst of events, whose deliveries have not been created yet.
-pending_fan_outs = table(
-    "pending_fan_outs",
-    sa.Column("id", sa.BigInteger, sa.Identity(always=True), primary_key=True),
-    workspace_id(),
-    required("sequences", ARRAY(sa.BigInteger)),
-    required("failures", sa.Integer, default="0"),
-    index("pending_fan_outs_next", "workspace_id, failures, id"),
-)
