@@ -52,7 +52,7 @@ EXPECTATIONS: Final = {
     "naabu": _OPEN_PORT,
     "nmap": _OPEN_PORT,
     "nmapprobe": _Expectation("the port's protocol", {"service": "http"}),
-    "nmapcheck": _Expectation("the Git repository", {"check": "http-git"}),
+    "nmapcheck": _Expectation("the Git repository", {"check": "exposed-git"}),
     "nuclei": _Expectation(
         "the match of a test template",
         {"check": "runlane-verify"},

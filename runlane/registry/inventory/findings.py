@@ -30,10 +30,12 @@ from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.inventory.upserts import (
+    array_literal,
     assign_sql,
     entry_presence_sql,
     to_json,
 )
+from runlane.tools import TOOLS, Toolset
 from runlane.tools.records import FindingRecord, RecordSeverity, digest
 
 MAX_MATCHES: Final = 100
@@ -69,9 +71,18 @@ SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n
 FROM (SELECT DISTINCT m FROM jsonb_array_elements({matches}) AS m ORDER BY m LIMIT {MAX_MATCHES}) AS kept"""
 
 
-# Equal times mean another chunk of the same scan.
-_LATEST_MATCHES: Final = """CASE WHEN excluded.last_seen > v.last_seen THEN excluded.matches
-  WHEN excluded.last_seen = v.last_seen THEN v.matches || excluded.matches ELSE v.matches END"""
+_PROBES: Final = array_literal(name for name, tool in TOOLS.items() if tool.toolset is Toolset.PROBE)
+
+# Of several tools that report a finding, a built-in check supplies the details and decides when it resolves.
+# It is part of every default scan, whereas a program may be missing from the next one.
+_NEW_RANK: Final = f"(excluded.tool_id = ANY ('{_PROBES}'), excluded.last_seen)"
+_OLD_RANK: Final = f"(v.tool_id = ANY ('{_PROBES}'), v.last_seen)"
+_IS_PREFERRED: Final = f"{_NEW_RANK} >= {_OLD_RANK}"
+_HAS_PROFILE: Final = f"(excluded.profile_key NOTNULL OR excluded.tool_id = ANY ('{_PROBES}'))"
+
+# Equal ranks mean another chunk of the same scan.
+_LATEST_MATCHES: Final = f"""CASE WHEN {_NEW_RANK} > {_OLD_RANK} THEN excluded.matches
+  WHEN {_NEW_RANK} = {_OLD_RANK} THEN v.matches || excluded.matches ELSE v.matches END"""
 
 _UPSERT: Final = f"""
 INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
@@ -81,8 +92,8 @@ FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
 ORDER BY r.workspace_id, r.fingerprint
 ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   service_id = coalesce(excluded.service_id, v.service_id),
-  {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS))},
-  {assign_sql("v", ("profile_key",), "excluded.last_seen >= v.last_seen AND excluded.profile_key NOTNULL")},
+  {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
+  {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
   status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
   triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
@@ -142,15 +153,16 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
         if job.asset_id in assets and (coverage := check_coverage(job.coverage))
         if coverage.host in assets[job.asset_id].hosts
     }
-    async for chunk in read_ahead(chunks(jobs, FindingRecord)):
-        seen: list[_Seen] = [
-            (digest(str(asset_id), record.key.hex()), job, record)
-            for asset_id, job, record in filter_own_records(chunk, assets, tracker)
-        ]
-        if seen:
-            ids = await _upsert(conn, seen, services, coverages, tracker)
-            await history.record_findings(conn, ((ids[key], job, record) for key, job, record in seen))
-            await tracker.flush()
+    for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
+        async for chunk in read_ahead(chunks([job for job in jobs if job.tool_id == tool_id], FindingRecord)):
+            seen: list[_Seen] = [
+                (digest(str(asset_id), record.key.hex()), job, record)
+                for asset_id, job, record in filter_own_records(chunk, assets, tracker)
+            ]
+            if seen:
+                ids = await _upsert(conn, seen, services, coverages, tracker)
+                await history.record_findings(conn, ((ids[key], job, record) for key, job, record in seen))
+                await tracker.flush()
     await _close(conn, jobs, coverages, tracker)
 
 

@@ -10,6 +10,7 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from runlane.tools.adapters.adapter import RawRecord
+from runlane.tools.adapters.equivalents import translate_finding
 from runlane.tools.adapters.nmap_xml import texts
 from runlane.tools.hosts import format_endpoint
 from runlane.tools.records import MAX_EVIDENCE_LENGTH, SEVERITIES, MalformedRecord
@@ -29,7 +30,10 @@ _SECRET_SCRIPTS: Final = re.compile("brute|creds|dump-hashes|default-accounts|co
 @dataclass(frozen=True, slots=True)
 class _Rule:
     pattern: str
-    """The output that shows the weakness. Only the match is kept as evidence. The group `path` locates it."""
+    """The output that shows the weakness. Only the match is kept as evidence.
+
+    The optional groups `path` and `product` tell apart several findings of one script.
+    """
     name: str
     severity: str
     remediation: str
@@ -41,6 +45,13 @@ _SIGNING: Final = ("SMB signing is not required", "medium", "Require message sig
 _EMPTY: Final = ("Database account without a password", "critical", _PASSWORD)
 _GUESSED: Final = _Rule("Valid credentials", "Guessable credentials", "high", _PASSWORD)
 _RULES: Final = {
+    "couchdb-databases": _Rule("= _(users|replicator)", "CouchDB without authentication", "high", _LOGIN),
+    "docker-version": _Rule(r"ApiVersion: \S+", "Docker API without authentication", "critical", _LOGIN),
+    "epmd-info": _Rule(r"epmd_port: \d+", "Erlang port mapper is reachable", "low", _LOGIN),
+    "mqtt-subscribe": _Rule("Topics and their most recent payloads", "Open MQTT broker", "high", _LOGIN),
+    "ntp-monlist": _Rule(
+        r"(Clients|Servers|Peers) \(\d+\)", "NTP monlist is enabled", "medium", "Disable the monitor."
+    ),
     "dns-recursion": _Rule(
         "Recursion appears to be enabled",
         "Open DNS resolver",
@@ -58,7 +69,7 @@ _RULES: Final = {
         "Delete the file and replace its secrets.",
     ),
     "http-default-accounts": _Rule(
-        r"\[.{1,100}\] at (?P<path>/\S*)", "Default credentials", "critical", _PASSWORD
+        r"\[(?P<product>.{1,100})\] at (?P<path>/\S*)", "Default credentials", "critical", _PASSWORD
     ),
     "http-git": _Rule(
         r"(?P<path>/\S{1,500})\s+(Potential )?Git repository found",
@@ -120,12 +131,18 @@ def read_findings(script: Element, target: ScriptTarget) -> Iterator[RawRecord]:
     """Yield the weaknesses that a `<script>` reports."""
     check, output = _read_script(script)
     if rule := _RULES.get(check) or (_GUESSED if check.endswith("-brute") else None):
-        evidence: dict[str | None, list[str]] = {}
-        for match in re.finditer(rule.pattern, output):
-            evidence.setdefault(match.groupdict().get("path"), []).append(" ".join(match[0].split()))
-        for path, lines in evidence.items():
-            details = {"name": rule.name, "severity": rule.severity, "remediation": rule.remediation}
-            yield {"check": check, **details, "evidence": "\n".join(lines), **target.locate(path)}
+        for match in {match[0]: match for match in re.finditer(rule.pattern, output)}.values():
+            groups = match.groupdict()
+            product = "-".join(re.findall("[a-z0-9]+", groups.get("product", "").lower()))
+            record = {
+                "check": f"{check}:{product}" if product else check,
+                "name": rule.name,
+                "severity": rule.severity,
+                "remediation": rule.remediation,
+                "evidence": f"{check}: {' '.join(match[0].split())}",
+                **target.locate(groups.get("path")),
+            }
+            yield translate_finding("nmap", record)
     for table in script.iterfind("table"):
         if check == "vulners":
             for row in table.iterfind("table"):

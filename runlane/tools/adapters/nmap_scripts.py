@@ -22,6 +22,7 @@ from runlane.tools.adapters.adapter import (
     require_address,
     require_port,
 )
+from runlane.tools.adapters.equivalents import translate_id
 from runlane.tools.adapters.nmap_findings import ScriptTarget, read_findings
 from runlane.tools.adapters.options import EXCLUDE_PATHS, FLAG, ToolOptions
 from runlane.tools.outcomes import JobReason
@@ -99,11 +100,14 @@ class _ScriptReader(nmap.NmapXmlReader):
             return ToolOutcome(reason=JobReason.UNREACHABLE, note="nmap did not find the port open.")
         if self._failed:
             note = f"These scripts failed: {', '.join(self._failed)}."
-            outcome = replace(outcome, reason=JobReason.INCOMPLETE, note=note)
-        checks = [script for script in self._scripts if script not in self._failed]
-        return replace(
-            outcome, coverage={"host": self._target.host, "port": self._target.port, "checks": checks}
-        )
+            outcome = replace(outcome, complete=False, reason=JobReason.INCOMPLETE, note=note)
+        coverage = {
+            "host": self._target.host,
+            "port": self._target.port,
+            "checks": [translate_id("nmap", script) for script in self._scripts],
+            "profile": ",".join(self._scripts),  # For scripts whose check IDs include a product.
+        }
+        return replace(outcome, coverage=coverage)
 
 
 ADAPTER: Final = Adapter(

@@ -27,6 +27,7 @@ from runlane.tools.adapters.adapter import (
     ToolOutcome,
     require_port,
 )
+from runlane.tools.adapters.equivalents import translate_finding, translate_id
 from runlane.tools.adapters.nuclei_templates import SELECTION_OPTIONS, select_templates
 from runlane.tools.adapters.options import HEADERS, START_URLS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
@@ -54,6 +55,11 @@ _MAX_OUTAGE_RATIO: Final = 0.01
 
 A few malformed requests make any gateway answer 502.
 """
+
+_SECRET_TAGS: Final = frozenset(
+    {"token", "tokens", "key", "keys", "secret", "secrets", "creds", "credentials"}
+)
+"""Templates that extract the secret itself, which must not become evidence."""
 
 _ERROR_LOG: Final = "errors.jsonl"
 _RESOLVERS_FILE: Final = "resolvers.txt"
@@ -156,7 +162,12 @@ class NucleiReader:
             coverage["inconclusive"] = sorted({str(url)[:200] for url in urls if url})
         coverage["inconclusive_checks"] = sorted(
             {
-                _check_id(PurePosixPath(text_or_none(error, "template") or "").name.removesuffix(".yaml"))
+                translate_id(
+                    "nuclei",
+                    _check_id(
+                        PurePosixPath(text_or_none(error, "template") or "").name.removesuffix(".yaml")
+                    ),
+                )
                 for error in errors
                 if "connection refused" not in (text_or_none(error, "error") or "")
             }
@@ -226,7 +237,7 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
     name = (text_or_none(info, "name") or template)[:400]
     location = _locate(fields, matched_at, default_host)
     summary = f"{f'Matcher {matcher!r}' if matcher else 'The template'} matched at {matched_at or 'the host'}"
-    return {
+    record = {
         "check": _check_id(template),
         "name": f"{name} ({matcher:.90})" if matcher else name,
         "severity": severity if severity in SEVERITIES else "info",
@@ -234,7 +245,9 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
         "matched_at": matched_at,
         "discriminator": ":".join(filter(None, parts)) or None,
         "description": text_or_none(info, "description"),
-        "evidence": "\n".join(extracted) or summary,
+        "evidence": summary
+        if not extracted or _SECRET_TAGS.intersection(_words(info, "tags"))
+        else "\n".join(extracted),
         "reproduction": text_or_none(fields, "curl-command"),
         "remediation": text_or_none(info, "remediation"),
         "references": [url for text in text_list(info, "reference") for url in text.split() if url != "-"],
@@ -246,6 +259,7 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
         "cpe": text_list(classification, "cpe"),
         "tags": _words(info, "tags"),
     }
+    return translate_finding("nuclei", record)
 
 
 def _locate(fields: Fields, matched_at: str | None, default_host: str | None) -> RawRecord:

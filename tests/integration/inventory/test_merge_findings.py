@@ -4,8 +4,11 @@ import pytest
 
 from runlane.registry.inventory.observations import CHUNK_SIZE
 from runlane.tools import Category
+from runlane.tools.adapters.nuclei import read_finding
+from runlane.tools.records import Fields
 from tests.support.registry.merge_harness import MergeHarness, at, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
+from tests.support.scanner.scan_samples import nuclei_result
 
 pytestmark = pytest.mark.integration
 
@@ -219,3 +222,46 @@ async def test_all_matches_of_a_scan_are_kept_across_chunks(merge_harness: Merge
     row = await merge_harness.row(ROW)
     assert [match["evidence"] for match in row["matches"]] == row["evidence"].split("\n") == ["a", "b", "c"]
     assert (summary.new, summary.updated, summary.duplicate) == (1, 2, CHUNK_SIZE - 1)
+
+
+@pytest.mark.parametrize("order", [[[0], [1]], [[1], [0]], [[0, 1]]])
+async def test_finding_of_two_tools_is_stored_once_and_resolved_by_the_builtin_check(
+    merge_harness: MergeHarness, order: list[list[int]]
+) -> None:
+    from_nuclei = read_finding(
+        Fields.from_raw(nuclei_result(f"{ORIGIN}.git/config", template_id="git-config"))
+    )
+    jobs = [
+        merge_harness.job(FINDINGS, finding(evidence="HEAD")),
+        merge_harness.job(
+            FINDINGS, from_nuclei, tool_id="nuclei", minute=1, coverage={"url": ORIGIN, "profile": "p"}
+        ),
+    ]
+    for group in order:
+        await merge_harness.merge(FINDINGS, *(jobs[number] for number in group))
+
+    for minute in (2, 3):
+        await merge_harness.merge(
+            FINDINGS,
+            merge_harness.job(FINDINGS, minute=minute, coverage={"url": ORIGIN, "checks": ["exposed-git"]}),
+        )
+
+    row = await merge_harness.row(ROW)
+    assert (row["evidence"], row["profile_key"], row["status"]) == ("HEAD", None, "resolved")
+
+
+@pytest.mark.parametrize(("tags", "misses"), [(["nginx"], 0), (["nginx", "tomcat"], 1), ([], 1)])
+async def test_scan_misses_a_finding_only_if_its_tags_select_the_template(
+    merge_harness: MergeHarness, tags: list[str], misses: int
+) -> None:
+    coverage = {"url": ORIGIN, "profile": "p"}
+    found = finding("cve-2099-1", tags=["cve", "tomcat"])
+    await merge_harness.merge(
+        FINDINGS, merge_harness.job(FINDINGS, found, tool_id="nuclei", coverage=coverage)
+    )
+
+    await merge_harness.merge(
+        FINDINGS, merge_harness.job(FINDINGS, tool_id="nuclei", minute=1, coverage={**coverage, "tags": tags})
+    )
+
+    assert (await merge_harness.row(ROW))["missed"] == misses

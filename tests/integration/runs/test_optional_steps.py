@@ -13,9 +13,12 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import Report, build_report
 from runlane.settings import Settings
 from runlane.storage import Storage
+from runlane.tools import Category
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.merge_harness import MergeHarness
 from tests.support.registry.run_driver import RunDriver
+from tests.support.scanner.program_jobs import OWN_TEMPLATE
 from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
@@ -107,3 +110,21 @@ async def test_failing_tool_is_tried_twice_and_only_warned_about(
 
     assert await close(pool, run) == "completed"
     assert any(text.startswith("nmap failed") for text in (await read_report(pool, run)).warnings)
+
+
+@pytest.mark.parametrize("config", [{}, {"templates": [OWN_TEMPLATE]}])
+async def test_own_nuclei_templates_never_run_on_shared_workers(
+    merge_harness: MergeHarness, config: dict[str, object]
+) -> None:
+    port = {"port": 22, "protocol": "tcp", "address": "127.7.0.3"}
+    await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, port))
+    definition = parse_definition({"name": "test", "jobs": {"only": {"run": "nuclei", "config": config}}})
+
+    async with merge_harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("UPDATE assets SET addresses = '{}'")  # A private address has the same effect.
+        await conn.execute("UPDATE asset_services SET first_seen = now(), last_seen = now()")
+        await start_run(
+            conn, StartRun(merge_harness.workspace_id, definition, [merge_harness.target_id], "test")
+        )
+
+    assert await merge_harness.pool.fetchval("SELECT workspace_workers_only FROM jobs") is bool(config)

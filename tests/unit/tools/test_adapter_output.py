@@ -99,7 +99,7 @@ def test_httpx_duration_is_converted_to_milliseconds(text: str, ms: int | None) 
 def test_nuclei_line_is_parsed() -> None:
     line = json.dumps(
         {
-            "template-id": "Git-Config",
+            "template-id": "Git-Settings",
             "info": {
                 "name": "Git configuration",
                 "severity": "medium",
@@ -121,7 +121,11 @@ def test_nuclei_line_is_parsed() -> None:
 
     finding = records.parse_finding_record(read.record)
     assert finding.url == "http://app.lab.test:18080/.git/config"
-    assert (finding.check, finding.discriminator, finding.cwe) == ("git-config", "core section", ("CWE-200",))
+    assert (finding.check, finding.discriminator, finding.cwe) == (
+        "git-settings",
+        "core section",
+        ("CWE-200",),
+    )
     assert is_readable(Category.VULNERABILITIES, read.record)
     assert parse_nuclei(line.replace(b'"matcher-status": true', b'"matcher-status": false')) is None
     assert parse_nuclei(b'{"duration":"0:00:05","requests":"12"}') is None

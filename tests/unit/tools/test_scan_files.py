@@ -4,6 +4,7 @@ import json
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
+from xml.sax.saxutils import quoteattr
 
 import pytest
 from hypothesis import given
@@ -190,3 +191,88 @@ def test_corrupted_file_raises_only_invalid(content: bytes, offset: int, noise: 
     offset %= len(content)
     with suppress(Invalid):
         records(content[:offset] + noise + content[offset + 2 :])
+
+
+def with_script(script: str, output: str, table: str = "") -> bytes:
+    element = f'<script id="{script}" output={quoteattr(output)}>{table}</script>'
+    on_port, on_host = ("", element) if script.startswith("smb") else (element, "")
+    return f"""<nmaprun><host><address addr="10.0.0.5"/><ports><port protocol="tcp" portid="445">
+    <state state="open"/>{on_port}</port></ports><hostscript>{on_host}</hostscript>
+    </host></nmaprun>""".encode()
+
+
+@pytest.mark.parametrize(
+    ("script", "output", "check", "path"),
+    [
+        (
+            "http-default-accounts",
+            "\n  [Apache Tomcat] at /manager/html/\n    tomcat:s3cret",
+            "tomcat-default-login",
+            "/manager/html",
+        ),
+        ("http-git", "\n  10.0.0.5:445/a/.git/\n    Git repository found!", "exposed-git", "/a/.git/HEAD"),
+        ("mysql-empty-password", "\n  root account has empty password", "mysql-no-auth", None),
+        ("ftp-anon", "Anonymous FTP login allowed (FTP code 230)\ns3cret.txt", "ftp-anonymous", None),
+        ("smb-security-mode", "\n  message_signing: disabled", "smb-signing-optional", None),
+        ("ssh-brute", "\n  Accounts:\n    root:s3cret - Valid credentials", "ssh-brute", None),
+        ("smb2-security-mode", "Message signing enabled and required", "nmap:smb2-security-mode", None),
+        ("mongodb-databases", "\n  ok = 0.0\n  code = 352", "nmap:mongodb-databases", None),
+        ("mysql-dump-hashes", "root:s3cret", "nmap:mysql-dump-hashes", None),
+    ],
+)
+def test_nmap_script_output_stays_on_its_service_without_passwords(
+    script: str, output: str, check: str, path: str | None
+) -> None:
+    _, finding = records(with_script(script, output))
+
+    assert (finding.check, finding.port, finding.url) == (check, 445, path and f"http://10.0.0.5:445{path}")
+    assert (finding.severity == "info") is check.startswith("nmap:")
+    assert "s3cret" not in finding.evidence
+
+
+@pytest.mark.parametrize(
+    ("script", "state"),
+    [("http-slowloris-check", "LIKELY VULNERABLE"), ("http-vuln-cve2011-3192", "VULNERABLE")],
+)
+def test_unconfirmed_nmap_report_is_low(script: str, state: str) -> None:
+    _, finding = records(
+        with_script(script, "Risk factor: High", f'<table><elem key="state">{state}</elem></table>')
+    )
+
+    assert (finding.name, finding.severity) == (f"Unconfirmed: {script}", "low")
+
+
+def test_nmap_output_that_is_not_read_is_counted() -> None:
+    unread = b'<os><osmatch/></os></host><postscript><script id="clock-skew" output="0s"/></postscript>'
+
+    file = read_scan_file(
+        with_script("http-csrf", "ERROR: Script execution failed").replace(b"</host>", unread)
+    )
+
+    assert list(file.rejected.values()) == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("template", "path", "stored"),
+    [
+        ("laravel-env", "/a/.env", "/a/.env"),
+        ("laravel-env", "/.env.bak", "/.env.bak"),
+        ("django-debug-detect", "/NONE/", "/runlane-not-found"),
+        ("default-sql-dump", "/1.sql", "/1.sql"),
+    ],
+)
+def test_nuclei_finding_moves_to_the_builtin_url_unless_it_is_another_file(
+    template: str, path: str, stored: str
+) -> None:
+    (finding,) = records(json_lines(nuclei_result(f"http://a.test{path}", template_id=template)))
+
+    assert finding.check != template
+    assert (finding.url, finding.matched_at) == (f"http://a.test{stored}", f"http://a.test{path}")
+
+
+def test_secret_that_nuclei_extracts_is_not_kept() -> None:
+    result = nuclei_result(
+        "http://a.test/", info={"tags": ["exposure", "token"]}, extracted_results=["s3cret"]
+    )
+
+    assert "s3cret" not in records(json_lines(result))[0].evidence

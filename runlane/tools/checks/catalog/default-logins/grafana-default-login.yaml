@@ -12,3 +12,4 @@ http:
   paths: [/api/user]
   product: grafana
   match: ['"isGrafanaAdmin"']
+nmap: ['http-default-accounts:grafana']

@@ -12,3 +12,4 @@ http:
   paths: [/manager/html]
   product: tomcat
   match: ['Tomcat Web Application Manager']
+nmap: ['http-default-accounts:apache-tomcat']

@@ -10,3 +10,4 @@ ports: [22, 2222]
 services: [ssh]
 nuclei: [ssh-weak-algo-supported, ssh-cbc-mode-ciphers, ssh-weakkey-exchange-algo]
 detector: ssh
+nmap: [ssh2-enum-algos]

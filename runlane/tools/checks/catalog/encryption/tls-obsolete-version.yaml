@@ -8,3 +8,4 @@ cwe: [CWE-327]
 references: ['https://www.rfc-editor.org/rfc/rfc8996']
 nuclei: [deprecated-tls]
 detector: tls
+nmap: [ssl-enum-ciphers]

@@ -7,3 +7,4 @@ cwe: [CWE-306]
 ports: [139, 445]
 services: [microsoft-ds]
 detector: smb
+nmap: [smb-enum-shares]
