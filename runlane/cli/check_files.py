@@ -22,7 +22,7 @@ def read_checks(paths: Iterable[Path]) -> list[Mapping[str, Any]]:
                     documents.append(
                         load_document(stream.read(MAX_FILE_BYTES + 1), "a check", MAX_FILE_BYTES)
                     )
-                validate_custom_checks(documents)
+                validate_custom_checks(documents)[-1].compile_patterns()
             except OSError as error:
                 message = f"Cannot read the check file {file}: {error.strerror}."
                 raise CommandError(message, ExitCode.USAGE, hint="runlane check list") from error

@@ -17,7 +17,6 @@ from runlane.probes.resolver import DnsLookupError, Resolver
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.addresses import parse_address
-from runlane.tools.checks import select_checks
 from runlane.tools.hosts import is_under
 from runlane.tools.outcomes import JobReason
 
@@ -42,7 +41,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         return ProbeResult()
     egress, resolver = Egress(job.options), Resolver(job.options.resolver)
     egress.check_exclusions(host)
-    checks = select_checks("dnscheck", job.options.values)
+    checks = job.options.checks("dnscheck")
     results: CheckResults = {}
     reason = note = None
     try:

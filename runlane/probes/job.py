@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 from runlane.core.json_values import JsonValue, is_unstorable
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
+from runlane.tools.checks import Check, select_checks
 from runlane.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
 from runlane.tools.outcomes import JobReason
@@ -141,6 +142,12 @@ class ProbeOptions:
         if not isinstance(value, list):
             raise BadInput(f"Invalid option '{name}': Use a list of strings.")
         return tuple(_expect_text(item, f"Each item of option '{name}'") for item in value)
+
+    def checks(self, tool: str) -> list[Check]:
+        try:
+            return select_checks(tool, self.values)
+        except ValueError as error:
+            raise BadInput(f"Invalid checks: {error}.") from error
 
     def path_exclusions(self) -> PathExclusions:
         try:

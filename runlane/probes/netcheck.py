@@ -22,7 +22,6 @@ from runlane.probes.stream import serve_stream
 from runlane.probes.tls import TlsSession
 from runlane.probes.web import TIME_BUDGET
 from runlane.tools import TOOLS
-from runlane.tools.checks import select_checks
 from runlane.tools.checks.model import Check, search
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS
@@ -63,7 +62,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     address = await egress.resolve_target(job.target)
     if address is None:
         return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
-    checks = select_checks("netcheck", job.options.values)
+    checks = job.options.checks("netcheck")
     checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
     try:

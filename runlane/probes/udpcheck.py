@@ -10,7 +10,6 @@ from runlane.probes.egress import Egress, target_host
 from runlane.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
-from runlane.tools.checks import select_checks
 from runlane.tools.checks.model import Check, Exchange, format_evidence, render, search
 from runlane.tools.portlists import MAX_PORT, parse_ranges
 
@@ -32,7 +31,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     if address is None:
         return ProbeResult()  # The port scan reports the name as unresolved.
     ranges = parse_ranges(job.options.values.get("ports") or f"1-{MAX_PORT}")
-    checks = select_checks("udpcheck", job.options.values)
+    checks = job.options.checks("udpcheck")
     answered: set[str] = set()
     unfinished: set[str] = set()
     is_reachable = False

@@ -21,7 +21,6 @@ from runlane.probes.web_detectors import find_match, shows_product
 from runlane.probes.webcrawl import DEFAULT_PAGES, MAX_PAGES, Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
-from runlane.tools.checks import select_checks
 from runlane.tools.checks.model import Check, HttpRule
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import MAX_KNOWN_FINDINGS
@@ -56,7 +55,7 @@ class _Checker:
         self._problem: Inconclusive | None = None
         self._failures = 0
         self._unanswered: set[Url] = set()
-        checks = select_checks("webcheck", job.options.values)
+        checks = job.options.checks("webcheck")
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
         checks.sort(key=lambda check: check.http is None or check.http.scope != "directories")
         self._rules = {check: check.http for check in checks if check.http}

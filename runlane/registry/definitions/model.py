@@ -250,7 +250,8 @@ class Definition:
                 code="definition.invalid",
                 fields=unknown,
             )
-        steps = [replace(step, config=_merged_config(step, config)) for step in self.steps]
+        # The size comes first, because it bounds the cost of validating the options.
+        steps = tuple(_check_options_size(replace(s, config=_merged_config(s, config)) for s in self.steps))
         errors = {
             f"config.{step.step_id}.{name[:64]}": message
             for step in steps
@@ -265,7 +266,7 @@ class Definition:
                 code="definition.invalid",
                 fields=errors,
             )
-        return Definition(self.name, tuple(_check_options_size(steps)))
+        return Definition(self.name, steps)
 
     def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
         """Return a copy of this scan definition with the options of each step's config profile filled in.

@@ -27,8 +27,17 @@ def find_equivalent(program: Literal["nmap", "nuclei"], rule_id: str) -> Check |
 
 
 def select_checks(tool: str, options: Mapping[str, Any]) -> list[Check]:
-    """Return a tool's checks under its validated options `checks`, `only`, `skip` and `default_logins`."""
+    """Return a tool's checks under its validated options `checks`, `only`, `skip` and `default_logins`.
+
+    Raises:
+        ValueError: A custom check has an unusable pattern, or `only` names an unknown check.
+    """
     custom = {document["id"]: Check.from_document(document) for document in options.get("checks") or ()}
+    for check in custom.values():
+        check.compile_patterns()
+    # dnscheck is not given the custom checks, so it cannot tell their IDs from mistakes.
+    if tool != "dnscheck" and (unknown := set(options.get("only") or ()) - {*builtin_checks(), *custom}):
+        raise ValueError(f"No check is named {min(unknown)!r}. Use an ID from `runlane check list`")
     return [
         check
         for check in {**builtin_checks(), **custom}.values()

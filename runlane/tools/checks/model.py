@@ -104,6 +104,16 @@ class Check(_Section):
             return "webcheck" if self.http else "udpcheck"
         return "dnscheck" if self.detector == "dns" else "netcheck"
 
+    def compile_patterns(self) -> None:
+        """Raise `ValueError` if a pattern is unusable. Never call this in a process that workspaces share."""
+        if rule := self.http:
+            for pattern in (*rule.match, rule.match_headers, rule.absent, rule.product):
+                compile_pattern(pattern or "")
+        for exchange in [self.udp] if self.udp else self.tcp:
+            compile_pattern(exchange.denied or "")
+            if compile_pattern(exchange.expect).search(b""):
+                raise ValueError(f"expect: {exchange.expect!r:.80} matches an empty response. Narrow it")
+
     def finding(self, evidence: str, **location: object) -> dict[str, object]:
         """Build a finding record. `location` is `url`, or `host` with an optional `port` and `protocol`."""
         return {
@@ -123,7 +133,7 @@ class Check(_Section):
 def compile_pattern(pattern: str) -> re.Pattern[bytes]:
     """Compile a pattern over bytes, in which `.` matches any byte, or raise `ValueError`.
 
-    RE2 matches in linear time, so neither a user's pattern nor a server's response can stall a worker.
+    RE2 matches in linear time, so a server's response cannot stall a worker.
     """
     options = re2.Options()
     options.encoding, options.dot_nl, options.log_errors = re2.Options.Encoding.LATIN1, True, False

@@ -1,4 +1,8 @@
-"""Validation of check files."""
+"""Validation of check files, except for their patterns.
+
+This runs in the API, and compiling one hostile pattern takes seconds. The CLI and the probes therefore call
+`Check.compile_patterns` themselves.
+"""
 
 import json
 import re
@@ -9,7 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from runlane.core.validation import field_errors
 from runlane.tools.checks import builtin_checks
-from runlane.tools.checks.model import PLACEHOLDER, Check, HttpRule, compile_pattern, render
+from runlane.tools.checks.model import PLACEHOLDER, Check, HttpRule, render
 from runlane.tools.portlists import MAX_PORT
 
 MAX_CUSTOM_CHECKS: Final = 100
@@ -69,15 +73,15 @@ def _find_problems(check: Check) -> Iterator[str]:
 
 
 def _find_exchange_problems(check: Check) -> Iterator[str]:
+    for value in check.values:
+        render(value, {})
     variables = {"value"}
     for exchange in [check.udp] if check.udp else check.tcp:
-        for template in (exchange.send, *check.values):
-            render(template, {})
+        render(exchange.send, {})
+        if (count := len(PLACEHOLDER.findall(exchange.send))) > MAX_ITEMS:
+            yield f"send: Use at most {MAX_ITEMS} variables, not {count}"
         for name in {*PLACEHOLDER.findall(exchange.send), exchange.when or "value"} - variables:
             yield f"Variable {name!r} is not defined. Capture it in an earlier `expect`"
-        compile_pattern(exchange.denied or "")
-        if compile_pattern(exchange.expect).search(b""):
-            yield f"expect: {exchange.expect!r:.80} matches an empty response. Use a narrower pattern"
         variables.update(re.findall(r"\(\?P?<(\w+)>", exchange.expect))
 
 
@@ -94,5 +98,3 @@ def _find_http_problems(rule: HttpRule) -> Iterator[str]:
         yield f"http.status: List HTTP status codes (got {rule.status})"
     if not (rule.match or rule.match_headers or rule.detector):
         yield "http.match: Add a pattern, because many sites answer every request with HTTP 200"
-    for pattern in (*rule.match, rule.match_headers, rule.absent, rule.product):
-        compile_pattern(pattern or "")

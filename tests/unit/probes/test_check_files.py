@@ -10,14 +10,18 @@ from typing import Any
 import pytest
 import yaml
 
+from runlane.cli.check_files import read_checks
 from runlane.cli.check_trial import run_trial
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.scan_request import parse_request
 from runlane.core.documents import load_document
+from runlane.core.errors import Invalid
 from runlane.probes import netcheck, udpcheck, webcheck
-from runlane.probes.job import EgressDenied, RunJob
+from runlane.probes.job import BadInput, EgressDenied, RunJob
+from runlane.registry.definitions.model import BUILTIN
 from runlane.tools.checks import CATALOG, builtin_checks, find_equivalent, select_checks
-from runlane.tools.checks.validation import MAX_FILE_BYTES, validate_check, validate_custom_checks
+from runlane.tools.checks.model import compile_pattern
+from runlane.tools.checks.validation import MAX_FILE_BYTES, validate_check
 from runlane.tools.portlists import parse_ports
 from runlane.tools.records import parse_finding_record
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
@@ -42,6 +46,7 @@ def test_builtin_files_are_valid_and_give_valid_findings() -> None:
     paths = list(CATALOG.glob("*/*"))
     for path in paths:
         check = validate_check(load_document(path.read_bytes(), path.name, MAX_FILE_BYTES))
+        check.compile_patterns()
         assert parse_finding_record(check.finding("e" * 9_000, host="a.test")).check == path.stem
 
     assert len(paths) == len(builtin_checks())
@@ -81,11 +86,35 @@ def test_default_passwords_need_the_option(tool: str, enabled: bool) -> None:
         ({"http": None, "tcp": [{"send": r"\q", "expect": "a"}]}, "unknown escape"),
         ({"http": None, "tcp": [{"send": "{{x}}", "expect": "a"}]}, "'x' is not defined"),
         ({"http": None, "tcp": [{"expect": "a*"}]}, "empty response"),
+        ({"http": None, "udp": {"send": "{{value}}" * 21, "expect": "a"}}, "at most 20 variables"),
     ],
 )
-def test_invalid_check_is_refused(change: dict[str, object], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        validate_custom_checks([WEB_CHECK | change])
+def test_invalid_check_is_refused(tmp_path: Path, change: dict[str, object], message: str) -> None:
+    (tmp_path / "billing.yaml").write_text(yaml.dump(WEB_CHECK | change))
+
+    with pytest.raises(CommandError, match=message):
+        read_checks([tmp_path])
+
+
+def test_server_compiles_no_pattern() -> None:
+    before = compile_pattern.cache_info()
+
+    BUILTIN["builtin_only"].with_config({"*": {"checks": [WEB_CHECK, TCP_CHECK | {"id": "tcp"}]}})
+
+    assert compile_pattern.cache_info() == before
+
+
+def test_oversized_checks_are_refused_before_they_are_parsed() -> None:
+    with pytest.raises(Invalid, match="exceed"):
+        BUILTIN["builtin_only"].with_config({"*": {"checks": ["a " * 50_000]}})
+
+
+@pytest.mark.parametrize("probe", [netcheck.run_job, udpcheck.run_job, webcheck.run_job])
+async def test_invalid_pattern_or_unknown_id_fails_the_job(probe: RunJob) -> None:
+    with pytest.raises(BadInput, match="RE2"):
+        await scan(probe, {"port": 1}, checks=[TCP_CHECK | {"tcp": [{"expect": "(?=a)"}]}])
+    with pytest.raises(BadInput, match="'redis-noauth'"):
+        await scan(probe, {"port": 1}, only=["redis-noauth"])
 
 
 @pytest.mark.parametrize(
