@@ -128,6 +128,46 @@ async def test_no_web_check_matches_a_site_that_answers_200_to_everything(body: 
     assert (findings, set(done.coverage["checks"])) == ([], ids)
 
 
+@pytest.mark.parametrize(
+    ("check", "product", "article"),
+    [
+        ("web-terminal-no-auth", "<title>ttyd - Terminal</title>", "<title>ttyd tips</title>gotty.js"),
+        ("database-console-no-auth", "<title>pgweb</title>", "<title>Why we like pgweb</title>"),
+        ("database-console-no-auth", "<title>Home - Mongo Express</title>", "<title>Mongo Express course<"),
+        (
+            "file-browser-no-auth",
+            "<title>SeaweedFS Filer</title>",
+            "<li>copyparty</li><li>miniserve</li><li>SeaweedFS Filer</li>",
+        ),
+    ],
+)
+async def test_page_about_a_product_is_not_the_product(check: str, product: str, article: str) -> None:
+    async def count_findings(body: str) -> int:
+        async with serve_http(lambda _: page(body)) as server:
+            return len((await scan(webcheck.run_job, {"port": server.port}, only=[check]))[0])
+
+    assert (await count_findings(product), await count_findings(article)) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "is_proxy"),
+    [
+        (404, "Virtual host not found", False),
+        (404, "No such domain", False),
+        (500, "Cannot resolve a tenant for runlane.invalid", False),
+        (500, "Database error: Name or service not known", False),
+        (502, "DNS lookup failure for: runlane.invalid", True),
+        (503, "ERR_DNS_FAIL", True),
+    ],
+)
+async def test_unknown_virtual_host_is_not_an_open_proxy(status: int, body: str, is_proxy: bool) -> None:
+    async with serve_http(lambda _: page(f"{body}</html>", status=status)) as server:
+        target = {"port": server.port, "service": "proxy"}
+        findings, _ = await scan(netcheck.run_job, target, only=["http-open-proxy"])
+
+    assert bool(findings) is is_proxy
+
+
 async def test_no_tcp_check_matches_a_site_that_answers_200_to_everything() -> None:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nOK")

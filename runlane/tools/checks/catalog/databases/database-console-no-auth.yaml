@@ -9,4 +9,4 @@ http:
   product: 'mongo|redis|rethinkdb|pgweb|sqlite'
   absent: 'type="password"'
   match:
-    - '<title>[^<]*(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration|pgweb|SQLite Web|phpRedisAdmin)'
+    - '<title>\s*([^<]* - )?(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration Console|pgweb|SQLite Web:[^<]*|phpRedisAdmin)\s*<'

@@ -8,4 +8,4 @@ http:
   paths: [/]
   product: 'seaweed|miniserve|dufs|caddy|copyparty'
   absent: 'type="password"'
-  match: ['(?P<evidence>SeaweedFS Filer|>miniserve<|__dufs_v|Served with <a[^>]*>Caddy|copyparty)']
+  match: ['(?P<evidence><title>SeaweedFS Filer|>miniserve</a>/\d|__dufs_v|Served with <a[^>]*>Caddy|/\.cpr/(w/)?browser\.js)']

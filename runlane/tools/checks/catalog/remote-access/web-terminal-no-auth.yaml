@@ -8,4 +8,4 @@ ports: [7681]
 http:
   paths: [/]
   product: 'ttyd|gotty'
-  match: ['<title>ttyd|gotty(-bundle)?\.js']
+  match: ['<title>ttyd - Terminal<|<script src="[^"]*gotty(-bundle)?\.js']
