@@ -35,7 +35,8 @@ def run_trial(name: str, service: str, *, default_logins: bool) -> ExitCode:
         url = parse_url(service if "://" in service else f"http://{service}")
         target = ProbeTarget(url.host, "service", port=url.port, url=url.origin if check.http else None)
         if ":" not in service and check.ports:
-            return run_trial(name, f"{url.host}:{check.ports[0]}{url.path}", default_logins=default_logins)
+            service = f"{url.host}:{check.ports[0]}{url.path if check.http else ''}"
+            return run_trial(name, service, default_logins=default_logins)
         if check.tool != "dnscheck":  # Unlike the probes' DNS client, this also reads /etc/hosts.
             target.address = str(min(socket.getaddrinfo(url.host, url.port))[4][0])
         values["start_urls"] = [str(url)]
