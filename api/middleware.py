@@ -4,9 +4,8 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
-from io import BytesIO
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import NamedTemporaryFile, SpooledTemporaryFile
 from typing import IO, Final
 from uuid import uuid4
 
@@ -110,7 +109,8 @@ class RequestLimitMiddleware:
         if length.isascii() and length.isdigit():
             _check_size(int(length[:20]), limit_bytes)
         async with AsyncExitStack() as stack:
-            buffer = BytesIO()
+            # Any number of requests can be arriving or waiting for a slot, so large bodies wait on disk.
+            buffer = stack.enter_context(SpooledTemporaryFile(LARGE_BODY_BYTES))  # noqa: SIM115
             sink: IO[bytes] = buffer
             if path in _UPLOAD_LIMITS:
                 await stack.enter_async_context(resources.uploads.acquire(workspace_id))
@@ -120,10 +120,12 @@ class RequestLimitMiddleware:
             if not await _read_body(receive, sink, limit_bytes):
                 return
             # A GET's body is never parsed, and a stream would keep the slot for an hour.
-            body = b"" if scope["method"] == "GET" else buffer.getvalue()
-            buffer.close()
-            if len(body) > LARGE_BODY_BYTES:
+            size_bytes = 0 if scope["method"] == "GET" else buffer.tell()
+            if size_bytes > LARGE_BODY_BYTES:
                 await stack.enter_async_context(resources.large_requests.acquire(workspace_id))
+            buffer.seek(0)
+            body = buffer.read(size_bytes)
+            buffer.close()
             await self._run_while_connected(scope, body, receive, send)
 
     async def _run_while_connected(self, scope: Scope, body: bytes, receive: Receive, send: Send) -> None:
@@ -164,7 +166,7 @@ async def _read_body(receive: Receive, sink: IO[bytes], limit_bytes: int) -> boo
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             while (message := await receive())["type"] == "http.request":
-                sink.write(message.get("body", b""))
+                sink.write(message.pop("body", b""))  # Frees the chunk while the next one is awaited.
                 _check_size(sink.tell(), limit_bytes)
                 if not message.get("more_body"):
                     sink.flush()
