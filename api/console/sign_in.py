@@ -138,8 +138,11 @@ async def start_session(request: Request, link: str, next_path: str) -> Response
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     previous = await cookies.load_session(request)
-    async with resources.system_pool.acquire() as conn, conn.transaction():
-        redeemed = await sessions.redeem_link(conn, link.rpartition("token=")[2], resources.pepper)
+    link_token = link.rpartition("token=")[2]
+    async with resources.system_pool.acquire() as conn:
+        workspace_id = await sessions.find_link_workspace(conn, link_token, resources.pepper)
+    async with resources.system_connection(workspace_id) as conn, conn.transaction():
+        redeemed = await sessions.redeem_link(conn, workspace_id, link_token, resources.pepper)
         token = await sessions.open_session(conn, redeemed, lifetime, resources.pepper)
         if previous:
             await sessions.close_session(conn, previous)

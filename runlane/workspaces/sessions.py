@@ -76,6 +76,7 @@ class SignIn:
     issuers: Sequence[UUID] = ()
 
 
+_INVALID_LINK: Final = "This sign-in link is invalid, expired or already used. Request a new one."
 _NOW: Final = query.clock_timestamp()
 
 
@@ -135,20 +136,29 @@ async def create_link(
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
-async def redeem_link(conn: Connection, token: str, pepper: bytes) -> SignIn:
+async def find_link_workspace(conn: Connection, token: str, pepper: bytes) -> UUID:
+    """Return a sign-in link's workspace without waiting for any lock, or raise `sign_in.invalid`."""
+    statement = select(sign_in_links.c.workspace_id).filter_by(digest=hash_secret(token, pepper))
+    workspace_id: UUID | None = await query.fetch_value(conn, statement)
+    if workspace_id is None:
+        raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
+    return workspace_id
+
+
+async def redeem_link(conn: Connection, workspace_id: UUID, token: str, pepper: bytes) -> SignIn:
     """Use up a one-time sign-in link, or raise `sign_in.invalid`.
 
     Open the session in the same transaction, so that removing the link's issuer finds one or the other.
     This needs the `runlane_system` database role.
     """
     matches = and_(sign_in_links.c.digest == hash_secret(token, pepper), _is_unexpired(sign_in_links))
-    if workspace_id := await query.fetch_value(conn, select(sign_in_links.c.workspace_id).where(matches)):
-        await MEMBER_QUOTA.lock(conn, workspace_id)
-        statement = delete(sign_in_links).where(matches).returning(*query.columns(sign_in_links, SignIn))
-        if sign_in := await query.fetch_optional(conn, statement, SignIn):
-            return sign_in
-    detail = "This sign-in link is invalid, expired or already used. Request a new one."
-    raise Unauthenticated(detail, code="sign_in.invalid")
+    await MEMBER_QUOTA.lock(conn, workspace_id)
+    statement = delete(sign_in_links).filter_by(workspace_id=workspace_id).where(matches)
+    if found := await query.fetch_optional(
+        conn, statement.returning(*query.columns(sign_in_links, SignIn)), SignIn
+    ):
+        return found
+    raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
 
 
 async def open_session(conn: Connection, sign_in: SignIn, lifetime: timedelta, pepper: bytes) -> str:
