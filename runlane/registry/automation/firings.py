@@ -34,7 +34,7 @@ from runlane.registry.automation.schedules import (
     get_schedule,
     set_expected_firing,
 )
-from runlane.registry.definitions.service import find_definition
+from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
@@ -342,10 +342,12 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
 async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> UUID:
     template = schedule.run
     target_ids, group_ids = list(map(UUID, template["targets"])), list(map(UUID, template["groups"]))
-    resolved = await find_definition(conn, schedule.workspace_id, template["definition"])
+    resolved = await configure_definition(
+        conn, schedule.workspace_id, template["definition"], template["config"]
+    )
     start = StartRun(
         workspace_id=schedule.workspace_id,
-        definition=resolved.definition.with_config(template["config"]),
+        definition=resolved.definition,
         target_ids=(),
         source=source_from_selection(TargetSelection(target_ids, group_ids, template["tags"])),
         name=schedule.name,

@@ -26,7 +26,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.events import EVENT_CATALOG, Leaf, envelope
 from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing, validate_spec
-from runlane.registry.definitions.service import find_definition
+from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.targets.selection import find_missing_targets, pin_groups
 
@@ -243,8 +243,7 @@ async def _validate(conn: Connection, request: NewSchedule, now: datetime) -> di
     validate_resource_name(request.name)
     errors, run = validate_spec(request.spec, now), dict(request.run)
     try:
-        resolved = await find_definition(conn, request.workspace_id, run["definition"])
-        resolved.definition.with_config(run["config"])
+        await configure_definition(conn, request.workspace_id, run["definition"], run["config"])
     except Invalid as error:
         errors.update(error.fields or {"definition": error.detail})
     if missing := await find_missing_targets(conn, request.workspace_id, list(map(UUID, run["targets"]))):

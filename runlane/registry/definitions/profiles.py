@@ -16,6 +16,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
+from runlane.core.offload import run_in_thread
 from runlane.core.secret_refs import find_secret_names
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -74,7 +75,7 @@ async def save_profile(conn: Connection, request: NewProfile, audit: AuditContex
         Conflict: `config_profile.too_many`.
     """
     connector = await _find_connector(conn, request)
-    _validate_options(request, connector)
+    await run_in_thread(request.workspace_id, lambda: _validate_options(request, connector))
     tool_id = request.tool_id if connector is None else connector.tool_id
     # The profile being replaced does not count, so it can be updated when the quota is full.
     await QUOTA.reserve(conn, request.workspace_id, _TOOL_AND_NAME.not_in([(tool_id, request.name)]))

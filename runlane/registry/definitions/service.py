@@ -1,7 +1,7 @@
 """Storage, versioning and lookup of a workspace's workflow definitions."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -13,6 +13,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import validate_resource_name
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -84,7 +85,7 @@ async def read_definition(
     """
     document = load_definition(source)
     available = await connectors.resolve_connectors(conn, workspace_id, connector_slugs(document))
-    return parse_definition(document, available)
+    return await run_in_thread(workspace_id, lambda: parse_definition(document, available))
 
 
 async def find_definition(
@@ -105,6 +106,18 @@ async def find_definition(
         detail = f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}."
         raise Invalid(detail, code="definition.unknown", fields={"definition": detail})
     return ResolvedDefinition(await read_definition(conn, workspace_id, row.body), row.id, row.version)
+
+
+async def configure_definition(
+    conn: Connection,
+    workspace_id: UUID,
+    source: str | Mapping[str, object],
+    config: Mapping[str, Mapping[str, object]],
+) -> ResolvedDefinition:
+    """Apply `find_definition` and then `Definition.with_config`, which takes a second for large options."""
+    found = await find_definition(conn, workspace_id, source)
+    configured = await run_in_thread(workspace_id, lambda: found.definition.with_config(config))
+    return replace(found, definition=configured)
 
 
 async def save_definition(

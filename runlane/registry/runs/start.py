@@ -23,7 +23,7 @@ from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, tools, workspaces
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.profiles import require_secrets, with_profiles
-from runlane.registry.definitions.service import find_definition
+from runlane.registry.definitions.service import configure_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import Priority, RunStatus
 from runlane.registry.policies import pauses
@@ -155,10 +155,10 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         NotFound: `group.not_found`.
     """
     groups = await find_groups(conn, request.workspace_id, request.groups)
-    resolved = await find_definition(conn, request.workspace_id, request.definition)
+    resolved = await configure_definition(conn, request.workspace_id, request.definition, request.config)
     return StartRun(
         workspace_id=request.workspace_id,
-        definition=resolved.definition.with_config(request.config),
+        definition=resolved.definition,
         target_ids=request.targets,
         name=request.name or resolved.definition.name,
         priority=request.priority,
