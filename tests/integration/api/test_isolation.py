@@ -1,6 +1,8 @@
 """One workspace cannot use up the API's connections, CPU time or memory."""
 
 import asyncio
+import threading
+import tracemalloc
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,13 +17,14 @@ import pytest_asyncio
 from api.middleware import LARGE_BODY_BYTES
 from runlane.db.connection import open_connection
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
-from tests.support.console.client import form_values, signed_in
+from tests.support.console.client import anonymous, create_link, form_values, signed_in
 from tests.support.costly_requests import ATTRIBUTE_BOMB, INVALID_ITEMS, costly_pack, enroll, worker_headers
 from tests.support.scanner.scan_samples import NMAP_XML
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
+TEMPLATES = {"templates": ["id: a"]}
 SHARE = 5
 """One workspace's connections in a pool of ten."""
 
@@ -37,6 +40,7 @@ class Blocked:
     async def locked(self) -> AsyncIterator[None]:
         async with open_connection(self.api.settings.database_system_url) as conn, conn.transaction():
             await conn.execute("SELECT FROM work_items FOR UPDATE; SELECT FROM workers FOR UPDATE")
+            await conn.execute("SELECT FROM sign_in_links FOR UPDATE")
             if (
                 self.request.url.path == "/mcp/full"
             ):  # A retry ignores the row of an item that has not failed.
@@ -60,7 +64,7 @@ def lock_timeout(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(f"{module}.LOCK_TIMEOUT", getattr(request, "param", "0"))
 
 
-@pytest_asyncio.fixture(params=["rest", "console", "mcp", "worker"])
+@pytest_asyncio.fixture(params=["rest", "console", "mcp", "worker", "sign-in"])
 async def blocked(request: pytest.FixtureRequest, api: ApiHarness, caller: Caller) -> Blocked:
     item = {"kind": "ingest_source_stub", "payload": {"source_id": str(uuid4()), "uri": "http://a.test/"}}
     item_id = (await caller.http.post("/v1/work-items", json={"items": [item]})).json()["items"][0]["id"]
@@ -69,6 +73,10 @@ async def blocked(request: pytest.FixtureRequest, api: ApiHarness, caller: Calle
         async with signed_in(api, caller.workspace_id) as member:
             values = form_values(await member.open(cancel))
             return Blocked(api, member.http.build_request("POST", cancel, data=values))
+    if request.param == "sign-in":
+        async with anonymous(api) as visitor:
+            values = form_values(await visitor.open(await create_link(api, caller.workspace_id)))
+            return Blocked(api, visitor.http.build_request("POST", "/sign-in", data=values))
     if request.param == "mcp":
         call = {"name": "retry_work_item", "arguments": {"id": item_id}}
         return Blocked(
@@ -157,6 +165,26 @@ async def test_workspace_uploads_one_file_at_a_time(
         first.cancel()
 
 
+async def test_unfinished_body_is_not_kept_in_memory(caller: Caller) -> None:
+    traces: list[tracemalloc.Trace] = []
+
+    async def body() -> AsyncIterator[bytes]:
+        tracemalloc.start()
+        try:
+            for _ in range(15):
+                yield b" " * LARGE_BODY_BYTES
+            traces.extend(tracemalloc.take_snapshot().traces)
+        finally:
+            tracemalloc.stop()
+        yield b'{"value": "example.com"}'
+
+    headers = {"Content-Type": "application/json"}
+    response = await caller.http.post("/v1/targets", content=body(), headers=headers)
+
+    assert response.status_code == 201
+    assert max(trace.size for trace in traces) < 10 * LARGE_BODY_BYTES
+
+
 async def test_stalled_upload_times_out(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("api.middleware.BODY_TIMEOUT_S", 0.01)
 
@@ -206,6 +234,39 @@ async def test_countless_errors_of_a_worker_are_not_listed(api: ApiHarness) -> N
         response = await host.http.post("/v1/worker/results", json=MANY_KEYS, headers=headers)
 
     assert "fields" not in assert_problem(response, 422, "request.invalid")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        (
+            "POST",
+            "/v1/runs",
+            {"tags": ["a"], "definition": "domain_discovery", "config": {"nuclei": TEMPLATES}},
+        ),
+        (
+            "POST",
+            "/v1/runs",
+            {"tags": ["a"], "definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}},
+        ),
+        ("PUT", "/v1/config-profiles", {"tool": "nuclei", "name": "a", "options": TEMPLATES}),
+    ],
+)
+async def test_tool_options_are_validated_off_the_event_loop(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: object
+) -> None:
+    threads = []
+
+    def read_template(text: str) -> None:
+        threads.append(threading.current_thread())
+        raise ValueError(text)
+
+    monkeypatch.setattr("runlane.tools.adapters.nuclei_templates.read_template", read_template)
+    response = await caller.http.request(method, path, json=body)
+
+    assert response.status_code == 422
+    assert threads, response.text
+    assert threading.current_thread() not in threads
 
 
 async def test_attribute_default_bomb_is_rejected(caller: Caller) -> None:
