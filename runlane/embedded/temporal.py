@@ -6,6 +6,8 @@ from functools import partial
 from typing import Final
 
 import psutil
+from temporalio.api.enums.v1 import IndexedValueType
+from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, ListSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
@@ -80,6 +82,22 @@ class TemporalServer(EmbeddedServer):
             raise StackError(
                 f"Another process is listening on Temporal's port {port}. Stop that process and try again."
             )
+        await self._add_search_attributes()
+
+    async def _add_search_attributes(self) -> None:
+        """Register missing search attributes. `--search-attribute` has no effect on an existing database."""
+        operator, namespace = (await Client.connect(self.address)).operator_service, names.TEMPORAL_NAMESPACE
+        known = await operator.list_search_attributes(
+            ListSearchAttributesRequest(namespace=namespace), retry=True
+        )
+        missing = {
+            name: IndexedValueType.Value(f"INDEXED_VALUE_TYPE_{kind.replace('List', '_List').upper()}")
+            for name, kind in SEARCH_ATTRIBUTES.items()
+            if name not in known.custom_attributes
+        }
+        if missing:
+            request = AddSearchAttributesRequest(namespace=namespace, search_attributes=missing)
+            await operator.add_search_attributes(request, retry=True)
 
     async def _ready(self) -> None:
         await check_listening(self.state.port("temporal"))

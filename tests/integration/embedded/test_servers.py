@@ -19,6 +19,7 @@ import pytest
 import redis.asyncio
 import urllib3
 from minio import Minio
+from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
@@ -209,6 +210,19 @@ async def test_temporal_has_search_attributes(stack: Stack) -> None:
     found = client.list_workflows(f"{names.SA_WORKSPACE} = 'none' AND {names.SA_TOOLS} = 'none'")
 
     assert [workflow.id async for workflow in found] == []
+
+
+async def test_new_search_attribute_is_added_to_an_existing_database(
+    folder: Path, clean_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stack.open(folder, clean_env, guarded=True):
+        pass
+    monkeypatch.setattr("runlane.embedded.temporal.SEARCH_ATTRIBUTES", {"Added": "KeywordList"})
+    async with Stack.open(folder, clean_env, guarded=True) as stack:
+        operator = (await Client.connect(stack.urls.temporal_address)).operator_service
+        found = await operator.list_search_attributes(ListSearchAttributesRequest(namespace="default"))
+
+    assert {"Added", names.SA_TOOLS} <= set(found.custom_attributes)
 
 
 async def test_occupied_port_is_reassigned(folder: Path, clean_env: dict[str, str]) -> None:
