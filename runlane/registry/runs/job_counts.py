@@ -13,7 +13,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.lifecycle.guards import is_rerun
-from runlane.registry.lifecycle.states import JOBS, JobStatus, Outcome
+from runlane.registry.lifecycle.states import JOBS, JobStatus, Outcome, StepStatus
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
 
 RETRIED: Final = "retried"
@@ -28,6 +28,7 @@ _REASONS: Final[dict[str, str]] = {
 }
 
 # Only jobs that were retried need their attempts to be read. A cancelled job's reason is free text.
+# The jobs of a large step are cancelled in the background, perhaps after its workflow has ended.
 _COUNT: Final = f"""
 SELECT j.step_id, CASE WHEN j.status <> '{JobStatus.COMPLETED}' AND {is_rerun("j")} THEN '{RETRIED}'
                        ELSE j.status END,
@@ -35,6 +36,12 @@ SELECT j.step_id, CASE WHEN j.status <> '{JobStatus.COMPLETED}' AND {is_rerun("j
 FROM jobs j
 WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.step_id = ANY($3::text[]) AND j.completed_at IS NOT NULL
 GROUP BY 1, 2, 3
+UNION ALL
+SELECT s.step_id, '{JobStatus.CANCELLED}', NULL, count(*)
+FROM run_steps s JOIN jobs j ON j.run_id = s.run_id AND j.step_id = s.step_id AND j.completed_at IS NULL
+WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = ANY($3::text[])
+  AND s.status = '{StepStatus.CANCELLED}'
+GROUP BY 1
 UNION ALL
 SELECT j.step_id, '{RETRIED}', a.outcome, count(*)
 FROM jobs j CROSS JOIN LATERAL (

@@ -128,6 +128,17 @@ SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE c
 FROM jobs j WHERE run_id = $1 AND step_id = $2
 """
 
+# A large cancellation may have left all of its jobs to a bulk operation.
+_CANCEL_REASON = f"""
+SELECT coalesce(
+  (SELECT reason FROM jobs
+   WHERE workspace_id = $1 AND run_id = $2::uuid AND completed_at IS NOT NULL
+     AND status = '{JobStatus.CANCELLED}'
+   ORDER BY completed_at DESC LIMIT 1),
+  (SELECT o.reason FROM operations o
+   WHERE o.workspace_id = $1 AND o.filter ->> 'run_id' = $2::uuid::text ORDER BY o.id DESC LIMIT 1))
+"""
+
 _LOCK_STEP = """
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.status, s.tolerance,
        s.admitted_at IS NOT NULL AS is_admitted
@@ -290,11 +301,7 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
 
 async def find_cancel_reason(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
     """Return the reason that a user gave for the latest cancellation of the run's jobs, if any."""
-    cancelled = select(jobs.c.reason).filter_by(workspace_id=workspace_id, run_id=run_id)
-    cancelled = cancelled.where(jobs.c.completed_at.is_not(None), status_in(jobs, JobStatus.CANCELLED))
-    reason: str | None = await query.fetch_value(
-        conn, cancelled.order_by(jobs.c.completed_at.desc()).limit(1)
-    )
+    reason: str | None = await conn.fetchval(_CANCEL_REASON, workspace_id, run_id)
     return reason
 
 

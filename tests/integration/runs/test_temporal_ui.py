@@ -14,7 +14,7 @@ from runlane.core.config import DispatchLimits
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
-from runlane.registry.runs.cancel import cancel_step
+from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.job_counts import JobCount, sum_counts
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
@@ -127,6 +127,20 @@ async def test_sweep_does_not_restart_an_ended_run(
     await sweeps.pool.execute("UPDATE job_histories SET created_at = created_at - interval '1 hour'")
 
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts()
+
+
+@pytest.mark.slow
+async def test_large_cancellation_counts_all_jobs_and_shortens_its_reason(run_harness: RunHarness) -> None:
+    run_id = await run_harness.start(graph(a=[]), count=1_010)
+    await run_harness.until("SELECT admitted_at IS NOT NULL FROM run_steps")
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        await cancel_run(conn, run_harness.workspace_id, run_id, AuditContext(reason="停止 " * 100))
+    await run_harness.relay()
+
+    assert await run_harness.wait_for_result(run_id) == "cancelled"
+    step, reason = (await read_labels(run_harness, run_id))[-2:]
+    assert step == "Step a (noop) cancelled. Jobs: 1,010 cancelled."
+    assert reason.endswith("停止 ...")
 
 
 async def test_details_show_the_blocked_reason(run_harness: RunHarness) -> None:
