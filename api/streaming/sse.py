@@ -10,7 +10,7 @@ import structlog
 from fastapi.sse import EventSourceResponse, format_sse_event
 from starlette.types import Message, Send
 
-from runlane.core.errors import Unavailable
+from runlane.core.errors import RateLimited, Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 
 log = structlog.get_logger(__name__)
@@ -76,7 +76,7 @@ async def _while_authorized(
                     checked_at = time.monotonic()
                 if event:
                     yield event
-    except (Unavailable, *DRIVER_ERRORS) as error:  # The client reconnects after an outage.
-        if not isinstance(error, Unavailable) and not is_unavailable(error):
+    except (RateLimited, Unavailable, *DRIVER_ERRORS) as error:  # The client reconnects after an outage.
+        if isinstance(error, DRIVER_ERRORS) and not is_unavailable(error):
             raise
         log.info("stream_interrupted")

@@ -1,8 +1,12 @@
 """Token buckets and client addresses."""
 
+from collections.abc import AsyncGenerator
+from unittest.mock import AsyncMock
+
 import pytest
 
 from api.rate_limits import RateLimiter, get_client_address
+from api.streaming.sse import EventStreamResponse
 from runlane.core.errors import RateLimited
 
 
@@ -40,3 +44,13 @@ def test_longest_idle_caller_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> No
 )
 def test_client_address(host: str, expected: str) -> None:
     assert get_client_address({"client": (host, 1)}) == expected
+
+
+async def test_stream_of_a_busy_workspace_ends_cleanly() -> None:
+    async def events() -> AsyncGenerator[bytes, None]:
+        yield b"first"
+        raise RateLimited("Busy.", 1, code="workspace.busy")
+
+    response = EventStreamResponse(events(), AsyncMock(return_value=True), on_timeout=b"")
+
+    assert [event async for event in response.body_iterator] == [b"first"]
