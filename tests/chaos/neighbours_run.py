@@ -11,6 +11,7 @@ from uuid import UUID, uuid4
 
 import httpx2
 import orjson
+import psutil
 
 from runlane.db.connection import open_connection
 from runlane.work.runner.executor import WorkerSlots
@@ -242,10 +243,13 @@ class _Scenario:
 
     async def _poll_as_neighbour(self) -> None:
         statuses: Counter[int] = Counter()
-        seconds, headers = [], set()
+        seconds, cpu_seconds, headers = [], [], set()
+        api = psutil.Process(self._installation.platform.stack.pid("api"))
         while not self._is_over:
             for path in ("/v1/targets", "/v1/work-items", "/readyz"):
+                cpu_before = sum(api.cpu_times()[:2])
                 response = await self._neighbour.get(path)
+                cpu_seconds.append(sum(api.cpu_times()[:2]) - cpu_before)
                 statuses[response.status_code] += 1
                 seconds.append(response.elapsed.total_seconds())
                 headers.add(
@@ -256,7 +260,8 @@ class _Scenario:
         self._check(set(statuses) == {200}, f"neighbour: responses {dict(statuses)}")
         self._check(
             p95 <= MAX_RESPONSE_S,
-            f"neighbour: 95% answered in {p95:.2f} s ≤ {MAX_RESPONSE_S:g}, slowest {max(seconds):.2f} s",
+            f"neighbour: 95% answered in {p95:.2f} s ≤ {MAX_RESPONSE_S:g}, slowest {max(seconds):.2f} s; "
+            f"the API used up to {max(cpu_seconds):.2f} CPU seconds during one",
         )
         self._check(headers == {("no-store", "nosniff")}, "neighbour: security headers")
 
