@@ -140,6 +140,8 @@ PROBES: Final = (
     # The server repeats the handshake. The Version command after it tells the server from an echo service.
     ServiceProbe("jdwp", (5005,), b"JDWP-Handshake\0\0\0\x0bscan\0\1\1", rb"JDWP-Handshake"),
     ServiceProbe("http2", (), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", rb"\0\0.\x04\0{5}"),
+    # CouchDB and Icecast ignore `OPTIONS *`.
+    replace(_PLAIN_HTTP, ports=(5984, 8000), request=b"GET /robots.txt HTTP/1.0\r\n\r\n"),
 )
 """The most common protocols come first."""
 

@@ -181,7 +181,9 @@ class _ServiceChecker:
         for check, error in errors.items():
             # Web servers treat proxy requests in arbitrary ways, and `webcheck` reports their outages.
             if self._service in check.services and self._service != "http":
-                raise ConnectionError(f"{check.id}: {str(error) or 'The response timed out.'}")
+                raise ConnectionError(
+                    f"{check.detector or check.id}: {str(error) or 'The response timed out.'}"
+                )
 
     def _is_likely(self, check: Check) -> bool:
         if self._service in check.services or self._job.options.values.get("only"):
@@ -246,6 +248,8 @@ class _ServiceChecker:
 
 def _could_apply(check: Check, banner: str | None) -> bool:
     """Return whether to try a check on an unknown service, given its greeting or the lack of one."""
+    if check.detector == "shell":
+        return banner is not None
     if check.tcp and not check.tcp[0].send:
         return banner is not None and search(check.tcp[0].expect, f"{banner}\r\n".encode()) is not None
     return banner is None and not check.default_login

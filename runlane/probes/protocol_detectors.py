@@ -21,6 +21,13 @@ _WEAK_SSH_ALGORITHMS: Final = {
     rb"|hmac-md5|hmac-sha1-96",
     "ssh-sha1": rb"diffie-hellman-group14-sha1|ssh-rsa",
 }
+_MAX_TELNET_ROUNDS: Final = 10
+_TELNET_REFUSALS: Final = {b"\xfb": b"\xff\xfe", b"\xfd": b"\xff\xfc"}  # WILL: DON'T, and DO: WON'T
+_PROMPT: Final = Exchange(
+    send="{{refusals}}",
+    expect=r"^(.*[\x00-\x1f])?(\S+@\S+[: ]\S*|[/~]\S* |\S*sh-[\d.]+)?(?P<shell>[#$]) (\x1b\[6n)?$"
+    r"|(?i)^.*(login|user ?name|password): ?$|^(?P<options>.*\xff[\xfb\xfd].)",
+)
 _LDAP_SEARCH: Final = Exchange(
     send="{{request}}",
     expect=r"^\x30.{1,5}\x02\x01\x01\x64(?P<entry>.*)\x30.{1,5}\x02\x01\x01\x65",
@@ -94,6 +101,22 @@ def _ber(tag: int, content: bytes) -> bytes:
     return bytes([tag, *([0x81] if len(content) > 127 else []), len(content)]) + content
 
 
+async def _check_shell(service: TcpService) -> CheckResults:
+    """Wait for a shell or login prompt, refusing all Telnet options (RFC 854). Nothing is typed."""
+    refusals = b""
+    async with service.connect() as channel:
+        for _ in range(_MAX_TELNET_ROUNDS):
+            seen = {"refusals": refusals}
+            await channel.exchange(_PROMPT, seen)
+            if "options" not in seen:
+                return {
+                    "shell-no-auth": "A shell prompt appeared without a login." if "shell" in seen else None
+                }
+            requests = re.findall(rb"(?s)\xff([\xfb\xfd])(.)", seen["options"])
+            refusals = b"".join(_TELNET_REFUSALS[verb] + option for verb, option in requests)
+    raise UnexpectedReply("The Telnet negotiation did not end.")
+
+
 async def _check_smb(service: TcpService) -> CheckResults:
     return {"smb-guest-share": await find_guest_share(service)}
 
@@ -122,6 +145,7 @@ async def _check_rsync(service: TcpService) -> CheckResults:
 DETECTORS: Final[Mapping[str, Callable[[TcpService], Awaitable[CheckResults]]]] = {
     "ldap": _check_ldap,
     "rsync": _check_rsync,
+    "shell": _check_shell,
     "smb": _check_smb,
     "ssh": _check_ssh,
 }

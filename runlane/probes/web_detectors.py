@@ -18,10 +18,10 @@ _ENV_STATEMENT: Final = re.compile(
 """An assignment, whose value may span lines, or else the rest of a line."""
 _PEM_BODY: Final = re.compile(r"-----\n[\w+/=\n]*+-----END")
 _LISTING_TITLE: Final = re.compile(
-    r"(?:Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory|\S+ -) \[?(/.*?)\]?",
+    r"(?:(?:Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory|\S+ -) )?\[?(/.*?)\]?",
     re.IGNORECASE,
 )
-"""The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express and IIS."""
+"""The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express, IIS, Caddy and rclone."""
 _LISTING_DATA: Final = re.compile(
     r'^(?:\{ "name":"([^"]*)", "type":"\w+", "mtime":"|<(?:file|directory) mtime="[^<>]*>([^<]*)<)',
     re.MULTILINE,

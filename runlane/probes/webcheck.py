@@ -112,16 +112,20 @@ class _Checker:
         # a page without a title could belong to any product.
         is_ordinary = page is not None and page.status == 200 and bool(page.page.title)
         # A site that wants a login for every path may count each request as a failed one, and lock up.
-        is_locked = page is not None and page.status == 401 and await self._refuses_any_path(directory)
+        is_locked = page is not None and await self._refuses_any_path(directory, page.status)
         for check, rule in self._rules.items():
             is_likely = self._root.port in check.ports or shows_product(rule, page) or rule.scope != "root"
+            if page is not None and page.status == 400:  # The server may only reject the host name.
+                is_likely = is_likely or "Host" in rule.headers or 400 in rule.status
             is_spared = is_locked or (is_ordinary and rule.product)
             if is_likely or not is_spared or self._job.options.values.get("only"):
                 await self._run_check(check, directory)
 
-    async def _refuses_any_path(self, directory: str) -> bool:
+    async def _refuses_any_path(self, directory: str, status: int) -> bool:
+        if status not in (400, 401, 407):
+            return False
         control = await self._get(self._locate(directory, f"/{secrets.token_hex(12)}"))
-        return control is not None and control.status == 401
+        return control is not None and control.status == status
 
     async def _find_plain_root(self) -> WebResponse | None:
         """Switch to plain HTTP if the application is there. Traefik, for one, accepts TLS on every port."""
@@ -139,7 +143,7 @@ class _Checker:
         for check_id, _, text in (each.partition(" ") for each in self._job.target.known_findings):
             if check_id not in checks or (url := self._root.join(text)) is None:
                 continue
-            if await self._recheck(checks[check_id], replace(url, scheme=self._root.scheme)):
+            if await self._recheck(checks[check_id], replace(self._root, path=url.path, query=url.query)):
                 self._covered.add(check_id)
             elif text == url.origin:
                 uncovered.add(check_id)  # The URLs act as prefixes, so this one would keep all findings open.

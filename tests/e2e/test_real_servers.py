@@ -97,10 +97,10 @@ FIXED_FINDINGS = {
     f"tls-expiring mail.{ZONE}:{HTTPS}",
     f"tls-name-mismatch mail.{ZONE}:{HTTPS}",
     f"redis-no-auth db.{ZONE}:{REDIS}",
-    f"dangling-cname shop.{ZONE}",
+    f"stale-cname shop.{ZONE}",
     f"open-zone-transfer {ZONE}",
 }
-NEW_FINDINGS = {f"dangling-cname legacy.{ZONE}"}
+NEW_FINDINGS = {f"stale-cname legacy.{ZONE}"}
 
 
 def host_addresses(*, changed: bool) -> dict[str, list[str]]:

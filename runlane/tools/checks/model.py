@@ -72,7 +72,7 @@ class Check(_Section):
     http: HttpRule | None = None
     tcp: Sequence[Exchange] = ()
     udp: Exchange | None = None
-    detector: Literal["dns", "tls", "ldap", "rsync", "smb", "ssh"] | None = None
+    detector: Literal["dns", "tls", "ldap", "rsync", "shell", "smb", "ssh"] | None = None
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)
     """The replacements for `{{value}}`, which are tried in order until one matches."""

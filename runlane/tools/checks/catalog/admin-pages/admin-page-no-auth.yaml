@@ -5,6 +5,7 @@ description: >-
   A page that looks like a control panel or status page opens without a login. The product is not verified.
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
+tested_with: nginx
 http:
   paths: [/, /admin/]
   absent: '(?i)password|(log|sign)[ -]?[io]n\b|Supervisor Status|for HAProxy'

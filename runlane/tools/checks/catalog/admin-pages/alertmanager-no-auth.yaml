@@ -5,6 +5,7 @@ description: Anyone who reaches the service can read and silence alerts.
 remediation: Add `basic_auth_users` to the file given by --web.config.file.
 cwe: [CWE-306]
 ports: [9093]
+tested_with: Alertmanager
 http:
   paths: [/api/v2/status]
   product: alertmanager

@@ -5,9 +5,10 @@ description: Anyone who reaches the service can open the administration page of 
 remediation: Restrict <Location /admin> in cupsd.conf.
 cwe: [CWE-306]
 ports: [631]
+tested_with: CUPS
 http:
   paths: [/admin]
   product: cups
   headers:
-    Host: '{{address}}'
+    Host: localhost
   match: ['(?i)<title>Administration - CUPS']

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can see the host's processes and the
 remediation: Start Glances with --password.
 cwe: [CWE-306]
 ports: [61208]
+tested_with: Glances
 http:
   paths: [/api/4/system, /api/3/system]
   product: glances

@@ -6,6 +6,7 @@ remediation: Limit `allow` in munin-node.conf to the Munin server.
 cwe: [CWE-306]
 ports: [4949]
 services: [munin]
+tested_with: Munin
 tcp:
   - expect: '^# (?P<evidence>munin node at \S+)'
     denied: '^$'

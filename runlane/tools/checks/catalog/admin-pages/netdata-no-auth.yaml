@@ -5,6 +5,7 @@ description: Anyone who reaches the service can see the host's metrics and softw
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
 ports: [19999]
+tested_with: Netdata
 http:
   paths: [/api/v1/info]
   product: netdata

@@ -6,6 +6,7 @@ remediation: Add `basic_auth_users` to the file given by --web.config.file.
 cwe: [CWE-306]
 ports: [9090]
 nuclei: [prometheus-flags, prometheus-config]
+tested_with: Prometheus
 http:
   paths: [/api/v1/status/flags]
   product: 'prometheus|thanos'

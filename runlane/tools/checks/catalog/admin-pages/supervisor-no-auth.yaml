@@ -5,6 +5,7 @@ description: Anyone who reaches the service can stop and start programs and read
 remediation: Set `username` and `password` under [inet_http_server].
 cwe: [CWE-306]
 ports: [9001]
+tested_with: Supervisor
 http:
   paths: [/]
   product: supervisor

@@ -5,6 +5,7 @@ description: Only a password protects the application that deploys code.
 remediation: Remove the Manager, or restrict it with a RemoteAddrValve.
 cwe: [CWE-668]
 ports: [8080, 8443]
+tested_with: Tomcat
 http:
   paths: [/manager/html]
   product: 'tomcat|coyote'

@@ -6,6 +6,7 @@ remediation: Limit `Server` to the Zabbix server, and set `TLSAccept`.
 cwe: [CWE-306]
 ports: [10050]
 services: [zabbix]
+tested_with: Zabbix agent
 tcp:
   - send: 'ZBXD\x01\x0d\0\0\0\0\0\0\0agent.version'
     expect: '^ZBXD\x01.{8}(?P<evidence>\d[\d.]+)'

@@ -6,6 +6,7 @@ remediation: Add an authentication plugin to activemq.xml.
 cwe: [CWE-306]
 ports: [61616]
 services: [activemq]
+tested_with: ActiveMQ
 # WireFormatInfo for version 1, then ConnectionInfo without a user.
 tcp:
   - expect: '^.{2,4}\x01ActiveMQ'

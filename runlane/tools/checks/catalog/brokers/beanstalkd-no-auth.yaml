@@ -7,6 +7,7 @@ remediation: >-
 cwe: [CWE-306]
 ports: [11300]
 services: [beanstalkd]
+tested_with: beanstalkd
 tcp:
   - send: 'stats\r\n'
     expect: '^OK \d+\r\n---.*current-jobs'

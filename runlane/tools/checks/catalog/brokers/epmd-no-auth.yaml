@@ -8,6 +8,7 @@ cwe: [CWE-306]
 ports: [4369]
 services: [epmd]
 nmap: [epmd-info]
+tested_with: RabbitMQ
 tcp:
   - send: '\0\x01n'
     expect: '^\0\0..(?P<evidence>name \S+ at port \d+)'

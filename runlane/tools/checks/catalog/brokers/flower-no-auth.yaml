@@ -5,7 +5,8 @@ description: Anyone who reaches the service can see task arguments and control t
 remediation: Start Flower with --basic-auth or --auth.
 cwe: [CWE-306]
 ports: [5555]
+tested_with: Flower
 http:
   paths: [/]
   product: flower
-  match: ['<title>(Celery )?Flower</title>']
+  match: ['<title>[^<]*Flower</title>', 'flower\.(js|css)']

@@ -7,6 +7,7 @@ remediation: >-
 cwe: [CWE-306]
 ports: [4730]
 services: [gearman]
+tested_with: Gearman
 tcp:
   - send: 'workers\n'
     expect: '^\d+ \S+ \S+ :.*\n\.\r?\n'

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can read all captured mail, includin
 remediation: Require a login with --ui-auth-file (Mailpit) or -auth-file (MailHog).
 cwe: [CWE-306]
 ports: [8025]
+tested_with: Mailpit
 http:
   paths: ['/api/v1/messages?limit=1', '/api/v2/messages?limit=1']
   product: 'mailpit|mailhog'

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [1883, 8883]
 services: [mqtt]
 nmap: [mqtt-subscribe]
+tested_with: Mosquitto
 # CONNECT with a clean session.
 tcp:
   - send: '\x10\x13\0\x04MQTT\x04\x02\0\x0a\0\x07runlane'

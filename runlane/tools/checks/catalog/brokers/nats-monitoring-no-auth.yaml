@@ -5,6 +5,7 @@ description: Anyone who reaches the service can see the server's settings, clien
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
 ports: [8222]
+tested_with: NATS
 http:
   paths: [/varz]
   product: nats

@@ -6,6 +6,7 @@ remediation: Add an `authorization` block to the configuration.
 cwe: [CWE-306]
 ports: [4222]
 services: [nats]
+tested_with: NATS
 tcp:
   - expect: '^INFO \{'
   - send: 'CONNECT {"verbose":false}\r\nPING\r\n'

@@ -5,7 +5,8 @@ description: Anyone who reaches the service can read and change services and key
 remediation: Enable ACLs with `default_policy = "deny"`.
 cwe: [CWE-306]
 ports: [8500]
+tested_with: Consul
 http:
   paths: [/v1/agent/self]
-  product: consul
+  product: '\bconsul\b'
   match: ['"Datacenter"', '"NodeName"']

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [2375, 2376, 4243]
 nmap: [docker-version]
 nuclei: [exposed-docker-api]
+tested_with: Docker
 http:
   paths: [/version]
   product: docker

@@ -6,6 +6,7 @@ remediation: Add an `auth` section to the configuration.
 cwe: [CWE-306]
 ports: [5000, 5001]
 nuclei: [docker-registry]
+tested_with: Docker registry
 http:
   paths: ['/v2/_catalog?n=1']
   product: registry

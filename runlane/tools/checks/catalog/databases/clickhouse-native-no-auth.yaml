@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [9000]
 services: [clickhouse]
 nuclei: [clickhouse-unauth]
+tested_with: ClickHouse
 # A Hello packet with an empty password.
 tcp:
   - send: '\0\x07runlane\x01\x01\xb1\xa8\x03\0\x07default\0'

@@ -6,6 +6,7 @@ remediation: Create an administrator and set `require_valid_user = true`.
 cwe: [CWE-306]
 ports: [5984]
 nmap: [couchdb-databases]
+tested_with: CouchDB
 http:
   paths: [/_all_dbs]
   product: couchdb

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can query the published databases.
 remediation: Add an `allow` block and an authentication plugin.
 cwe: [CWE-306]
 ports: [8001]
+tested_with: Datasette
 http:
   paths: [/-/databases.json]
   product: datasette

@@ -6,6 +6,7 @@ description: >-
 remediation: Require client certificates with --client-cert-auth, or run `etcdctl auth enable`.
 cwe: [CWE-306]
 ports: [2379, 4001]
+tested_with: etcd
 http:
   paths: [/v3/kv/range]
   product: etcd

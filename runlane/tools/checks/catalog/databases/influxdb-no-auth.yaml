@@ -5,8 +5,9 @@ description: Anyone who reaches the service can read and delete all time series.
 remediation: Create an administrator and set `auth-enabled = true`.
 cwe: [CWE-306]
 ports: [8086, 8181]
+tested_with: InfluxDB
 http:
   paths: ['/query?q=SHOW%20DATABASES']
   product: influxdb
-  match_headers: 'x-influxdb-build|content-type: application/json'
+  match_headers: 'x-influxdb-(build|version)'
   match: ['"name":\s*"databases"']

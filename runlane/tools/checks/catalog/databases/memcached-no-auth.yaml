@@ -8,6 +8,7 @@ ports: [11211]
 services: [memcached]
 nmap: [memcached-info]
 nuclei: [memcached-stats]
+tested_with: memcached
 tcp:
   - send: 'stats\r\n'
     expect: 'STAT (?P<evidence>version \S+)'

@@ -8,6 +8,7 @@ ports: [27017, 27018, 27019]
 services: [mongodb]
 nmap: [mongodb-databases]
 nuclei: [mongodb-unauth]
+tested_with: MongoDB
 # The command listDatabases in an OP_MSG, which MongoDB understands since 3.6.
 tcp:
   - send: '<\0\0\0\x01\0\0\0\0\0\0\0\xdd\x07\0\0\0\0\0\0\0\x27\0\0\0\x10listDatabases\0\x01\0\0\0\x02$db\0\x06\0\0\0admin\0\0'

@@ -8,6 +8,7 @@ ports: [3306, 3307]
 services: [mysql]
 nmap: [mysql-empty-password]
 nuclei: [mysql-empty-password]
+tested_with: MariaDB
 # A login with an empty password, which is repeated if the server switches to another authentication plugin.
 tcp:
   - expect: '^.\0\0\0\n(?P<evidence>\d[ -~]+)\0'

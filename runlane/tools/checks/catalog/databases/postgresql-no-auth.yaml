@@ -8,6 +8,7 @@ cwe: [CWE-306]
 ports: [5432, 5433, 6432]
 services: [postgresql]
 nuclei: [pgsql-empty-password]
+tested_with: PostgreSQL
 # A startup message. The server answers AuthenticationOk if it needs no password.
 tcp:
   - send: '\0\0\0)\0\x03\0\0user\0postgres\0database\0postgres\0\0'

@@ -10,6 +10,7 @@ ports: [6379, 6380, 26379]
 services: [redis]
 nmap: [redis-info]
 nuclei: [exposed-redis]
+tested_with: Redis
 tcp:
   - send: 'PING\r\n'
     expect: '^(?P<evidence>\+PONG)\r\n'

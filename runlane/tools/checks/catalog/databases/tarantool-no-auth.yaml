@@ -6,6 +6,7 @@ remediation: Let the console listen on a Unix socket.
 cwe: [CWE-306]
 ports: [3301, 3313]
 services: [tarantool]
+tested_with: Tarantool
 tcp:
   - expect: '^Tarantool \S+ \(Lua console\)'
     denied: '^Tarantool \S+ \(Binary\)'

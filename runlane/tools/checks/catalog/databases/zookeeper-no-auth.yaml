@@ -8,6 +8,7 @@ cwe: [CWE-306]
 ports: [2181]
 services: [zookeeper]
 nuclei: [exposed-zookeeper]
+tested_with: ZooKeeper
 # A session of four seconds, then getChildren of the root.
 tcp:
   - send: '\0\0\0,\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x0f\xa0\0\0\0\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'

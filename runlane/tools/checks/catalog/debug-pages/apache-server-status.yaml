@@ -6,6 +6,7 @@ remediation: Allow the page only from loopback, or remove it.
 cwe: [CWE-200]
 nmap: [http-apache-server-status]
 nuclei: [apache-server-status]
+tested_with: Apache
 http:
   paths: [/server-status]
   match: ['<h1>Apache Server Status for']

@@ -4,6 +4,7 @@ severity: low
 description: Any site can read this site's responses with a visitor's cookies.
 remediation: Allow only a list of trusted origins.
 cwe: [CWE-942]
+tested_with: nginx
 http:
   paths: [/]
   headers:

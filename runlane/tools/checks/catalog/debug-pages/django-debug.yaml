@@ -6,6 +6,7 @@ remediation: Set `DEBUG = False`.
 cwe: [CWE-489]
 ports: [8000]
 nuclei: [django-debug-detect]
+tested_with: Django
 http:
   paths: [/runlane-not-found]
   status: [400, 404, 500]

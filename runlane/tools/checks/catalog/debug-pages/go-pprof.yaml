@@ -6,6 +6,7 @@ remediation: Allow the page only from loopback, or remove it.
 cwe: [CWE-489]
 ports: [6060]
 nuclei: [go-pprof-debug]
+tested_with: Alertmanager
 http:
   paths: [/debug/pprof/]
   match: ['<title>/debug/pprof/</title>']

@@ -6,6 +6,7 @@ remediation: Put it behind a proxy that requires a login, or bind it to a privat
 cwe: [CWE-306]
 ports: [9115, 9187]
 nuclei: [prometheus-metrics]
+tested_with: Alertmanager
 http:
   paths: [/metrics]
   match: ['(?m)^# TYPE (?P<evidence>\w+) (counter|gauge|summary|histogram|untyped)$']

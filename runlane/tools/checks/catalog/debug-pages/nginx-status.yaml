@@ -5,6 +5,7 @@ description: The page shows the server's load.
 remediation: Allow the page only from loopback, or remove it.
 cwe: [CWE-200]
 nuclei: [nginx-status]
+tested_with: nginx
 http:
   paths: [/nginx_status, /stub_status, /status]
   match: ['^Active connections: \d+']

@@ -4,6 +4,7 @@ severity: medium
 description: The page shows script paths and other visitors' requests.
 remediation: Allow the page only from loopback, or remove it.
 cwe: [CWE-200]
+tested_with: lighttpd
 http:
   paths: [/status, /fpm-status]
   match: ['^pool: .*process manager:']

@@ -5,6 +5,7 @@ description: Error pages show routes and source code.
 remediation: Run the application in the production environment.
 cwe: [CWE-489]
 ports: [3000, 4567]
+tested_with: Sinatra
 http:
   paths: [/runlane-not-found]
   status: [403, 404, 500]

@@ -4,6 +4,7 @@ severity: low
 description: An error page reveals file paths and code.
 remediation: Turn off detailed errors in production.
 cwe: [CWE-209]
+tested_with: PHP
 http:
   scope: pages
   status: [400, 404, 500]

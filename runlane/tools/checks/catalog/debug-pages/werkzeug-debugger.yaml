@@ -6,6 +6,7 @@ remediation: Turn off debug mode.
 cwe: [CWE-489]
 ports: [5000]
 nuclei: [werkzeug-debugger-detect]
+tested_with: Flask
 http:
   paths: ['/?__debugger__=yes&cmd=resource&f=debugger.js']
   match: ['\bEVALEX\b']

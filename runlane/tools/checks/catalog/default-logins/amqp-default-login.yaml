@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [5671, 5672]
 services: [amqp]
 default_login: true
+tested_with: RabbitMQ
 # Connection.StartOk, which is answered by Connection.Tune after a successful login.
 tcp:
   - send: 'AMQP\0\0\x09\x01'

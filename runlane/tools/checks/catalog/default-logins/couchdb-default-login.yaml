@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [5984]
 default_login: true
 values: ['admin:admin', 'admin:password']
+tested_with: CouchDB
 http:
   paths: [/_membership]
   product: couchdb

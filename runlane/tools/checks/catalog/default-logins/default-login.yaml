@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 references: ['https://owasp.org/www-project-web-security-testing-guide/']
 default_login: true
 values: ['admin:admin', 'admin:password']
+tested_with: nginx
 http:
   paths: [/]
   product: 'www-authenticate: basic'

@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [8000]
 default_login: true
 values: ['admin:hackme']
+tested_with: Icecast
 http:
   paths: [/admin/stats]
   product: icecast

@@ -8,6 +8,7 @@ ports: [9001]
 nuclei: [minio-default-login]
 default_login: true
 values: [minioadmin]
+tested_with: MinIO
 http:
   paths: [/api/v1/login]
   product: 'minio console'

@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [2812]
 default_login: true
 values: ['admin:monit']
+tested_with: Monit
 http:
   paths: ['/_status?format=xml']
   product: 'realm="monit"'

@@ -8,6 +8,7 @@ ports: [15672]
 nuclei: [rabbitmq-default-login]
 default_login: true
 values: ['guest:guest']
+tested_with: RabbitMQ
 http:
   paths: [/api/whoami]
   product: rabbitmq

@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [6379]
 services: [redis]
 default_login: true
+tested_with: Redis
 tcp:
   - send: 'AUTH foobared\r\n'
     expect: '^\+OK\r\n'

@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [9001]
 default_login: true
 values: ['user:123']
+tested_with: Supervisor
 http:
   paths: [/]
   product: 'server: Medusa'

@@ -8,6 +8,7 @@ ports: [8080, 8443]
 nuclei: [tomcat-default-login]
 default_login: true
 values: ['tomcat:tomcat', 'tomcat:s3cret', 'admin:admin', 'admin:tomcat']
+tested_with: Tomcat
 http:
   paths: [/manager/html]
   product: tomcat

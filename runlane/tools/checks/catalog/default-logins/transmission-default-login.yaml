@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [9091]
 default_login: true
 values: ['transmission:transmission']
+tested_with: Transmission
 http:
   paths: [/transmission/rpc]
   product: transmission

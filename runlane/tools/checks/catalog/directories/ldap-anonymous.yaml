@@ -8,4 +8,5 @@ ports: [389, 636, 1389, 3268]
 services: [ldap]
 nmap: [ldap-search]
 nuclei: [ldap-anonymous-login]
+tested_with: OpenLDAP
 detector: ldap

@@ -7,4 +7,5 @@ description: >-
 remediation: Delete the CNAME record, or point it to a resource that you control.
 cwe: [CWE-672]
 references: ['https://developer.mozilla.org/en-US/docs/Web/Security/Subdomain_takeovers']
+tested_with: NSD
 detector: dns

@@ -7,4 +7,5 @@ remediation: Restrict zone transfers to the secondary name servers, preferably w
 cwe: [CWE-200]
 references: ['https://www.rfc-editor.org/rfc/rfc5936#section-5']
 nmap: [dns-zone-transfer]
+tested_with: NSD
 detector: dns

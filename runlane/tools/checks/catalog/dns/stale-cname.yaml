@@ -6,4 +6,5 @@ description: >-
   to create it.
 remediation: Delete the CNAME record if it is no longer used.
 cwe: [CWE-672]
+tested_with: NSD
 detector: dns

@@ -6,4 +6,5 @@ remediation: Remove diffie-hellman-group14-sha1 and ssh-rsa from the algorithms.
 cwe: [CWE-327]
 ports: [22, 2222]
 services: [ssh]
+tested_with: Dropbear, OpenSSH
 detector: ssh

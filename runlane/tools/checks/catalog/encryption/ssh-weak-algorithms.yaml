@@ -9,5 +9,6 @@ cwe: [CWE-327]
 ports: [22, 2222]
 services: [ssh]
 nuclei: [ssh-weak-algo-supported, ssh-cbc-mode-ciphers, ssh-weakkey-exchange-algo]
+tested_with: OpenSSH
 detector: ssh
 nmap: [ssh2-enum-algos]

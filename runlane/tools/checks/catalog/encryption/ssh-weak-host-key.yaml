@@ -6,4 +6,5 @@ remediation: Generate a new host key, preferably Ed25519.
 cwe: [CWE-326]
 ports: [22, 2222]
 services: [ssh]
+tested_with: Dropbear, OpenSSH
 detector: ssh

@@ -4,4 +4,5 @@ severity: low
 description: The service accepts cipher suites in which it does not prove its identity.
 remediation: Allow only cipher suites with ECDHE and AES-GCM or ChaCha20.
 cwe: [CWE-327]
+tested_with: nginx
 detector: tls

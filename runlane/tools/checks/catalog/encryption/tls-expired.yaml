@@ -6,4 +6,5 @@ remediation: Renew the certificate and automate future renewals.
 cwe: [CWE-298]
 references: ['https://www.rfc-editor.org/rfc/rfc5280#section-4.1.2.5']
 nuclei: [expired-ssl]
+tested_with: Apache
 detector: tls

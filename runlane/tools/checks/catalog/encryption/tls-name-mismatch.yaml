@@ -6,4 +6,5 @@ remediation: Install a certificate that lists the host name, or delete the DNS r
 cwe: [CWE-297]
 references: ['https://www.rfc-editor.org/rfc/rfc9525#section-6.3']
 nuclei: [mismatched-ssl-certificate]
+tested_with: nginx
 detector: tls

@@ -6,4 +6,5 @@ remediation: Install a certificate issued by a certificate authority that the cl
 cwe: [CWE-295]
 references: ['https://www.rfc-editor.org/rfc/rfc5280#section-3.2']
 nuclei: [self-signed-ssl]
+tested_with: nginx
 detector: tls

@@ -5,6 +5,7 @@ description: >-
   A JSON API hands out user records with email addresses or passwords. The product is not verified.
 remediation: Require a login for the API.
 cwe: [CWE-306]
+tested_with: nginx
 http:
   paths: [/users, /api/users, /api/v1/users]
   match: ['(?i)^\s*(\{[^\[]{0,200})?\[\s*\{.*"(?P<evidence>email|password\w*)":\s*"[^"]']

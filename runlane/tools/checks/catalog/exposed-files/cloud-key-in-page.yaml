@@ -5,6 +5,7 @@ description: A public page or script contains the ID of a long-lived AWS access 
 remediation: Revoke the secret, and keep its replacement on the server.
 cwe: [CWE-798]
 nuclei: [aws-access-key-value]
+tested_with: nginx
 # The pattern leaves out AWS's example keys, and the IDs in signed URLs.
 http:
   scope: pages

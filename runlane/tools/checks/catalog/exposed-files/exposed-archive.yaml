@@ -5,6 +5,7 @@ description: The web server hands out an archive whose name suggests a backup.
 remediation: Remove the file from the document root and rotate every secret in it.
 cwe: [CWE-530]
 nuclei: [zip-backup-files]
+tested_with: nginx
 http:
   paths:
     - /backup.zip

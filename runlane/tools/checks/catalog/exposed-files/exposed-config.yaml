@@ -4,6 +4,7 @@ severity: high
 description: The web server hands out a configuration file that sets a password or secret key.
 remediation: Remove the file from the document root and rotate every secret in it.
 cwe: [CWE-538]
+tested_with: nginx
 http:
   paths:
     - /config.json

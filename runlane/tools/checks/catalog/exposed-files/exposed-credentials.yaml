@@ -4,6 +4,7 @@ severity: critical
 description: The web server hands out the stored login of a command-line tool.
 remediation: Remove the file from the document root and rotate every secret in it.
 cwe: [CWE-538]
+tested_with: nginx
 http:
   paths: [/.aws/credentials, /.git-credentials, /.npmrc, /.netrc, /.docker/config.json, /.kube/config]
   absent: '(?i)<(!doctype html|html|body)'

@@ -6,6 +6,7 @@ remediation: Remove the file from the document root and rotate every secret in i
 cwe: [CWE-538]
 references: ['https://12factor.net/config']
 nuclei: [laravel-env, generic-env]
+tested_with: Apache
 http:
   paths: [/.env]
   scope: directories

@@ -7,6 +7,7 @@ cwe: [CWE-527]
 references: ['https://git-scm.com/docs/gitrepository-layout']
 nmap: [http-git]
 nuclei: [git-config]
+tested_with: Apache
 http:
   paths: [/.git/HEAD]
   scope: directories

@@ -5,6 +5,7 @@ description: The web server hands out a Mercurial repository, which discloses so
 remediation: Deploy with `hg archive`, or deny access to .hg.
 cwe: [CWE-527]
 nuclei: [exposed-hg]
+tested_with: nginx
 http:
   paths: [/.hg/requires]
   scope: directories

@@ -5,6 +5,7 @@ description: The web server hands out PHP code as text, which often contains dat
 remediation: Remove the file from the document root and rotate every secret in it.
 cwe: [CWE-530]
 nmap: [http-config-backup]
+tested_with: Apache
 http:
   paths:
     - /config.php.bak

@@ -5,6 +5,7 @@ description: The web server hands out a Subversion working copy, which discloses
 remediation: Deploy with `svn export`, or deny access to .svn.
 cwe: [CWE-527]
 nuclei: [svn-wc-db]
+tested_with: nginx
 http:
   paths: [/.svn/wc.db]
   scope: directories

@@ -4,6 +4,7 @@ severity: high
 description: A public page or script contains a token for GitHub, GitLab, Slack, Stripe or an AI provider.
 remediation: Revoke the secret, and keep its replacement on the server.
 cwe: [CWE-798]
+tested_with: nginx
 http:
   scope: pages
   match:

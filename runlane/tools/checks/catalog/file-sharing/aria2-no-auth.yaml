@@ -5,6 +5,7 @@ description: Anyone who reaches the service can download files to any writable p
 remediation: Start aria2 with --rpc-secret.
 cwe: [CWE-306]
 ports: [6800]
+tested_with: aria2
 http:
   paths: ['/jsonrpc?method=aria2.getVersion&id=1']
   product: aria2

@@ -6,6 +6,7 @@ remediation: >-
   The protocol has no authentication. Bind the service to loopback, or admit only its clients in a firewall.
 cwe: [CWE-306]
 ports: [8200]
+tested_with: MiniDLNA
 http:
   paths: [/rootDesc.xml]
   product: dlna

@@ -6,6 +6,5 @@ remediation: Put it behind a proxy that requires a login, or bind it to a privat
 cwe: [CWE-306]
 http:
   paths: [/]
-  product: 'seaweed|miniserve|dufs|caddy|copyparty'
   absent: 'type="password"'
-  match: ['(?P<evidence><title>SeaweedFS Filer|>miniserve</a>/\d|__dufs_v|Served with <a[^>]*>Caddy|/\.cpr/(w/)?browser\.js)']
+  match: ['(?P<evidence><title>SeaweedFS Filer|>miniserve</a>/\d|__dufs_v|<title>Files within |/\.cpr/(w/)?browser\.js)']

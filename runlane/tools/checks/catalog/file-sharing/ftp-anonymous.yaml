@@ -8,6 +8,7 @@ ports: [21, 990, 2121]
 services: [ftp]
 nmap: [ftp-anon]
 nuclei: [ftp-anonymous-login]
+tested_with: vsftpd
 tcp:
   - expect: '(?m)^220 .*\n'
   - send: 'USER anonymous\r\n'

@@ -12,6 +12,7 @@ values:
   - '001dgit-upload-pack /project\0'
   - '0019git-upload-pack /app\0'
   - '0019git-upload-pack /src\0'
+tested_with: Git
 # The protocol cannot list repositories, so only common names are found.
 tcp:
   - send: '{{value}}'

@@ -6,6 +6,7 @@ remediation: Require CHAP for discovery and for each target.
 cwe: [CWE-306]
 ports: [3260]
 services: [iscsi]
+tested_with: tgt
 # A Login Request that offers no authentication method.
 tcp:
   - send: 'C\x81\0\0\0\0\0P\x80\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0InitiatorName=iqn.2026-01.invalid.runlane\0SessionType=Discovery\0AuthMethod=None\0'

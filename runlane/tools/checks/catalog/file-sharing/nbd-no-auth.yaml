@@ -6,6 +6,7 @@ remediation: Require TLS client certificates, or restrict the clients with `auth
 cwe: [CWE-306]
 ports: [10809]
 services: [nbd]
+tested_with: nbd-server
 # NBD_OPT_LIST.
 tcp:
   - expect: '^NBDMAGICIHAVEOPT'

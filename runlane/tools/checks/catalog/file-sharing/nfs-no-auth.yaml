@@ -6,6 +6,7 @@ remediation: Export only to named clients, and require Kerberos or privileged so
 cwe: [CWE-306]
 ports: [2049]
 services: [nfs]
+tested_with: NFS-Ganesha
 # NFS 4.0 PUTROOTFH and READDIR as the user nobody. The pattern needs at least one entry.
 tcp:
   - send: '\x80\0\0lRLNE\0\0\0\0\0\0\0\x02\0\x01\x86\xa3\0\0\0\x04\0\0\0\x01\0\0\0\x01\0\0\0\x14\0\0\0\0\0\0\0\0\0\0\xff\xfe\0\0\xff\xfe\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x18\0\0\0\x1a\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04\0\0\0\x04\0\0\0\0\0'

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can read the storage credentials and
 remediation: Remove --rc-no-auth, and set --rc-user and --rc-pass.
 cwe: [CWE-306]
 ports: [5572]
+tested_with: rclone
 http:
   paths: ['/rc/noopauth?runlane=1']
   product: rclone

@@ -4,6 +4,7 @@ severity: medium
 description: Anyone who reaches the service can read the source code and its history.
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
+tested_with: Mercurial
 http:
   paths: [/]
   product: 'gitweb|cgit|mercurial|subversion'

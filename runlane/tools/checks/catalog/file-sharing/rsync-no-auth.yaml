@@ -6,4 +6,5 @@ remediation: Set `auth users` and `secrets file`, or `hosts allow`, for every mo
 cwe: [CWE-306]
 ports: [873]
 services: [rsync]
+tested_with: rsync
 detector: rsync

@@ -5,6 +5,7 @@ description: Anyone can list the buckets or objects of an S3-compatible store.
 remediation: Configure access keys and remove anonymous bucket policies.
 cwe: [CWE-306]
 ports: [8333, 9000]
+tested_with: MinIO
 http:
   paths: [/, /public/, /backup/, /backups/, /data/, /uploads/]
   product: 'minio|amazons3|seaweed'

@@ -6,5 +6,6 @@ remediation: Disable guest access. In Samba, set `guest ok = no` and `map to gue
 cwe: [CWE-306]
 ports: [139, 445]
 services: [microsoft-ds]
+tested_with: Samba
 detector: smb
 nmap: [smb-enum-shares]

@@ -8,6 +8,7 @@ ports: [139, 445]
 services: [microsoft-ds]
 nmap: [smb2-security-mode, smb-security-mode]
 nuclei: [smb-signing]
+tested_with: Samba
 # NEGOTIATE for SMB 2.0.2 to 3.1.1. The patterns read SecurityMode.
 tcp:
   - send: '\0\0\0~\xfeSMB@\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0$\0\x05\0\x01\0\0\0\0\0\0\0runlane-scanner.p\0\0\0\x01\0\0\0\x02\x02\x10\x02\0\x03\x02\x03\x11\x03\0\0\x01\0\x06\0\0\0\0\0\x01\0\0\0\x01\0'

@@ -7,6 +7,7 @@ remediation: Require SMB 2 or later.
 cwe: [CWE-327]
 ports: [139, 445]
 services: [microsoft-ds]
+tested_with: Samba
 # NEGOTIATE with only the SMB 1 dialect.
 tcp:
   - send: '\0\0\0/\xffSMBr\0\0\0\0\x18\x01\xc8\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x0c\0\x02NT LM 0.12\0'

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [3690]
 services: [svn]
 values: ['16:svn://localhost/', '20:svn://localhost/repo', '19:svn://localhost/svn']
+tested_with: Subversion
 tcp:
   - expect: '^\( success \( \d'
   - send: '( 2 ( edit-pipeline ) {{value}} ) '

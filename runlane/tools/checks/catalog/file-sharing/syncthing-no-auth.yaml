@@ -5,6 +5,7 @@ description: Anyone who reaches the service can share any of the host's folders 
 remediation: Set a user and password for the GUI.
 cwe: [CWE-306]
 ports: [8384]
+tested_with: Syncthing
 http:
   paths: [/meta.js]
   product: syncthing

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can download files to any writable d
 remediation: Set `rpc-authentication-required` to true.
 cwe: [CWE-306]
 ports: [9091]
+tested_with: Transmission
 http:
   paths: [/transmission/rpc]
   product: transmission

@@ -4,6 +4,7 @@ severity: high
 description: Anyone can list the shared files, and may be able to change them.
 remediation: Require a login for all WebDAV methods.
 cwe: [CWE-306]
+tested_with: rclone
 http:
   paths: [/, /webdav/, /dav/]
   method: PROPFIND

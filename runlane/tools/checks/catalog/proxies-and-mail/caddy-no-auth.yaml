@@ -5,6 +5,7 @@ description: Anyone who reaches the service can replace the server's configurati
 remediation: Bind the admin endpoint to loopback, or turn it off.
 cwe: [CWE-306]
 ports: [2019]
+tested_with: Caddy
 http:
   paths: [/config/admin]
   product: caddy

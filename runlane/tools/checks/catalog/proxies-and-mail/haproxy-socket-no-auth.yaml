@@ -7,6 +7,7 @@ remediation: Use a Unix socket for `stats socket`.
 cwe: [CWE-306]
 ports: [9999]
 services: [haproxy]
+tested_with: HAProxy
 tcp:
   - send: 'show info\n'
     expect: '^Name: HAProxy'

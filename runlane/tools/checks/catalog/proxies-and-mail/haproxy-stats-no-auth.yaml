@@ -6,6 +6,7 @@ remediation: Add `stats auth`.
 cwe: [CWE-306]
 ports: [1936, 8404]
 nuclei: [haproxy-status]
+tested_with: HAProxy
 http:
   paths: [/, /stats, '/haproxy?stats', /haproxy_stats]
   match: ['<title>Statistics Report for HAProxy']

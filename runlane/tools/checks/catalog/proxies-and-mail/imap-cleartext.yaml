@@ -7,6 +7,7 @@ cwe: [CWE-319]
 ports: [143]
 services: [imap]
 plaintext_only: true
+tested_with: Dovecot
 tcp:
   - expect: '^\* OK'
   - send: 'a STARTTLS\r\n'

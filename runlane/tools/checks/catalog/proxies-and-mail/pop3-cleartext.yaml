@@ -7,6 +7,7 @@ cwe: [CWE-319]
 ports: [110]
 services: [pop3]
 plaintext_only: true
+tested_with: Dovecot
 tcp:
   - expect: '^\+OK'
   - send: 'STLS\r\n'

@@ -7,6 +7,7 @@ cwe: [CWE-441]
 ports: [25, 465, 587, 2525]
 services: [smtp]
 nmap: [smtp-open-relay]
+tested_with: Exim
 # The dialogue ends before DATA, so no mail is sent.
 tcp:
   - expect: '(?m)^220 .*\n'

@@ -8,6 +8,7 @@ cwe: [CWE-441]
 ports: [1080, 9050]
 services: [socks5]
 nmap: [socks-open-proxy]
+tested_with: MicroSocks
 # The name cannot exist, so no third party is contacted. Reply 2 is "not allowed by ruleset".
 tcp:
   - send: '\x05\x01\0'

@@ -6,6 +6,7 @@ remediation: Turn off `api.insecure`, and protect the dashboard with a middlewar
 cwe: [CWE-306]
 ports: [8080]
 nuclei: [traefik-dashboard]
+tested_with: Traefik
 http:
   paths: [/api/overview]
   product: traefik

@@ -6,6 +6,7 @@ remediation: Start varnishd with a secret file (-S).
 cwe: [CWE-306]
 ports: [6082]
 services: [varnish-cli]
+tested_with: Varnish
 tcp:
   - expect: '^200 \d+ .*Varnish'
     denied: '^107 \d+'

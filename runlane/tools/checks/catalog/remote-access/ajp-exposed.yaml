@@ -8,6 +8,7 @@ remediation: Bind the connector to loopback and set its `secret`.
 cwe: [CWE-668]
 ports: [8009]
 services: [ajp13]
+tested_with: Tomcat
 # CPing and CPong.
 tcp:
   - send: '\x12\x34\0\x01\x0a'

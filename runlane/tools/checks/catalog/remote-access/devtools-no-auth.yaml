@@ -5,6 +5,7 @@ description: Anyone who reaches the service can run code in the debugged process
 remediation: Remove --inspect or --remote-debugging-port, or bind it to loopback.
 cwe: [CWE-306]
 ports: [9222, 9229]
+tested_with: Node.js
 http:
   paths: [/json/version]
   product: 'headless|devtools'

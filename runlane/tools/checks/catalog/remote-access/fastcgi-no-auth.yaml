@@ -8,6 +8,7 @@ remediation: Listen on a Unix socket, or set `listen.allowed_clients`.
 cwe: [CWE-306]
 ports: [9000]
 services: [fastcgi]
+tested_with: PHP-FPM
 # FCGI_GET_VALUES, which runs no script.
 tcp:
   - send: '\x01\x09\0\0\0\x11\0\0\x0f\0FCGI_MPXS_CONNS'

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [5005, 8787]
 services: [jdwp]
 nmap: [jdwp-version]
+tested_with: Java
 # The handshake, then the Version command.
 tcp:
   - send: JDWP-Handshake

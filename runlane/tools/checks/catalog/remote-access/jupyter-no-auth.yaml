@@ -6,6 +6,7 @@ remediation: Set a token or a password.
 cwe: [CWE-306]
 ports: [8888, 8889]
 nuclei: [jupyter-ipython-unauth]
+tested_with: JupyterLab
 http:
   paths: [/api/kernelspecs]
   product: jupyter

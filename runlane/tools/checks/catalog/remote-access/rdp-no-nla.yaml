@@ -6,6 +6,7 @@ remediation: Require Network Level Authentication, or allow RDP only through a V
 cwe: [CWE-287]
 ports: [3389]
 services: [ms-wbt-server]
+tested_with: xrdp
 # A connection request that offers only TLS.
 tcp:
   - send: '\x03\0\0\x13\x0e\xe0\0\0\0\0\0\x01\0\x08\0\x01\0\0\0'

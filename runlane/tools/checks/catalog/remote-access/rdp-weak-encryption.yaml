@@ -6,6 +6,7 @@ remediation: Set the security layer to TLS.
 cwe: [CWE-327]
 ports: [3389]
 services: [ms-wbt-server]
+tested_with: xrdp
 # A connection request that offers only standard RDP security.
 tcp:
   - send: '\x03\0\0\x13\x0e\xe0\0\0\0\0\0\x01\0\x08\0\0\0\0\0'

@@ -7,6 +7,5 @@ remediation: Stop the service, and find out who started it.
 cwe: [CWE-306]
 ports: [23, 1524, 2323, 4444]
 services: [telnet]
-tcp:
-  - expect: '(?:^|\n)(\x1b\[\?2004h)?(\S+@\S+:\S*|[/~]\S* |(ba)?sh-[\d.]+)?[#$]( |\r\n)(\x1b\[6n)?$'
-    denied: '(?i)(login|username|password): ?$'
+tested_with: BusyBox telnetd, GNU telnetd
+detector: shell

@@ -6,5 +6,6 @@ remediation: Disable Telnet and use SSH.
 cwe: [CWE-319]
 ports: [23, 2323]
 services: [telnet]
+tested_with: BusyBox telnetd, GNU telnetd
 tcp:
   - expect: '^\xff[\xfb-\xfe]|(?i)(login|username): ?\s*$'

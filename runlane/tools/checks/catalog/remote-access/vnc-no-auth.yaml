@@ -6,6 +6,7 @@ remediation: Set a VNC password, and tunnel the connection through SSH or a VPN.
 cwe: [CWE-306]
 ports: [5900, 5901, 5902, 5903]
 services: [vnc]
+tested_with: TigerVNC
 # Security type 1 is "None". No session is started.
 tcp:
   - expect: '^RFB \d{3}\.\d{3}'

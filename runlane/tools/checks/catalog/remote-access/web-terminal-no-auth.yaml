@@ -5,6 +5,7 @@ description: Anyone who reaches the service can use a terminal on the host.
 remediation: Start ttyd or GoTTY with --credential.
 cwe: [CWE-306]
 ports: [7681]
+tested_with: ttyd
 http:
   paths: [/]
   product: 'ttyd|gotty'

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [6000, 6001, 6002, 6099]
 services: [x11]
 nmap: [x11-access]
+tested_with: TigerVNC
 tcp:
   - send: 'l\0\x0b\0\0\0\0\0\0\0\0\0'
     expect: '^\x01.\x0b\0'

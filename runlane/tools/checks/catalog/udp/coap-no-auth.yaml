@@ -5,6 +5,7 @@ description: The device lists its resources to anyone. It can amplify denial-of-
 remediation: Require DTLS.
 cwe: [CWE-306]
 ports: [5683]
+tested_with: libcoap
 udp:
   send: '@\x01RL\xbb.well-known\x04core'
   expect: '^\x60\x45RL'

@@ -6,6 +6,7 @@ remediation: Allow recursion only for the network's own clients.
 cwe: [CWE-406]
 ports: [53]
 nmap: [dns-recursion]
+tested_with: Unbound, dnsmasq
 # A query for a reserved name. The pattern needs the flag "recursion available" without a refusal.
 udp:
   send: 'RL\x01\0\0\x01\0\0\0\0\0\0\x011\x012\x010\x03192\x07in-addr\x04arpa\0\0\x0c\0\x01'

@@ -6,6 +6,7 @@ description: >-
 remediation: Start memcached with `-U 0`.
 cwe: [CWE-406]
 ports: [11211]
+tested_with: memcached
 udp:
   send: 'RL\0\0\0\x01\0\0version\r\n'
   expect: '^RL.{6}(?P<evidence>VERSION \S+)'

@@ -5,6 +5,7 @@ description: The service reveals host and domain names. It can amplify denial-of
 remediation: Disable the service, or block the port at the edge of the network.
 cwe: [CWE-406]
 ports: [137]
+tested_with: Samba
 # A node status request.
 udp:
   send: 'RL\0\0\0\x01\0\0\0\0\0\0 CKAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\0\0!\0\x01'

@@ -5,6 +5,7 @@ description: The server reveals its version and peers (mode 6). It can amplify d
 remediation: Add `noquery` to `restrict default`.
 cwe: [CWE-406]
 ports: [123]
+tested_with: NTPsec
 udp:
   send: '\x16\x02\0\x01\0\0\0\0\0\0\0\0'
   expect: '^[\x16\x56\x96\xd6][\x82\xa2]'

@@ -5,6 +5,7 @@ description: The service lists the host's RPC programs. It can amplify denial-of
 remediation: Disable the service, or block the port at the edge of the network.
 cwe: [CWE-406]
 ports: [111]
+tested_with: rpcbind
 # The procedure DUMP.
 udp:
   send: 'RLNE\0\0\0\0\0\0\0\x02\0\x01\x86\xa0\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'

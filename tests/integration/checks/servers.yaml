@@ -1,0 +1,874 @@
+# The real servers against which the checks are tested, in addition to those of benchmarks/scan/estate.py.
+#
+# In `run` and `files`, «A¦B» stands for A on the weak server and for B on its secure twin.
+#   needs:  the program or file without which the test is skipped
+#   ready:  a command that succeeds once the server has started, if listening is not enough
+#   weak:   the checks that must fail on the weak server and pass on the twin
+#   always: the checks that must fail on both. A server without `weak` has no secure setting, and no twin.
+
+ActiveMQ:
+  needs: /usr/share/activemq/bin/activemq.jar
+  ports: [61613, 61616]
+  weak: [activemq-no-auth, stomp-no-auth]
+  run: >-
+    java -Dactivemq.home=/usr/share/activemq -Dactivemq.base=$DIR
+    -jar /usr/share/activemq/bin/activemq.jar start xbean:file:broker.xml
+  files:
+    broker.xml: |
+      <beans xmlns="http://www.springframework.org/schema/beans"
+        xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:schemaLocation="
+        http://www.springframework.org/schema/beans http://www.springframework.org/schema/beans/spring-beans.xsd
+        http://activemq.apache.org/schema/core http://activemq.apache.org/schema/core/activemq-core.xsd">
+      <broker xmlns="http://activemq.apache.org/schema/core" persistent="false" useJmx="false">
+        «¦<plugins><simpleAuthenticationPlugin/></plugins>»
+        <transportConnectors>
+          <transportConnector uri="tcp://$ADDRESS:61616"/><transportConnector uri="stomp://$ADDRESS:61613"/>
+        </transportConnectors>
+      </broker></beans>
+
+Alertmanager:
+  needs: prometheus-alertmanager
+  ports: [9093]
+  weak: [alertmanager-no-auth, go-pprof, metrics-exposed]
+  run: >-
+    prometheus-alertmanager --config.file=alerts.yml --storage.path=. --cluster.listen-address=
+    «¦--web.config.file=web.yml»
+  files:
+    alerts.yml: "{route: {receiver: nobody}, receivers: [{name: nobody}]}"
+    web.yml: &web "basic_auth_users: {ops: $2y$04$aaaaaaaaaaaaaaaaaaaaaOaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa}"
+
+Apache:
+  needs: apache2
+  ports: [80]
+  weak: [apache-server-info]
+  run: apache2 -d $DIR -f httpd.conf -DFOREGROUND
+  files:
+    httpd.conf: |
+      LoadModule mpm_event_module /usr/lib/apache2/modules/mod_mpm_event.so
+      LoadModule authz_core_module /usr/lib/apache2/modules/mod_authz_core.so
+      LoadModule info_module /usr/lib/apache2/modules/mod_info.so
+      Listen $ADDRESS:80
+      ErrorLog log
+      PidFile pid
+      User nobody
+      Group nogroup
+      <Location /server-info>
+        SetHandler server-info
+        Require all «granted¦denied»
+      </Location>
+
+aria2:
+  needs: aria2c
+  ports: [6800]
+  weak: [aria2-no-auth]
+  run: aria2c --enable-rpc --rpc-listen-all «¦--rpc-secret=$PASSWORD»
+
+Avahi:
+  needs: avahi-daemon
+  udp: [5353]
+  always: [mdns-exposed]
+  run: avahi-daemon --no-drop-root --no-chroot --no-rlimits -f avahi.conf
+  ready: grep -q "startup complete" log && sleep 2
+  files:
+    avahi.conf: "[server]\nenable-dbus=no\n[publish]\npublish-workstation=yes"
+
+beanstalkd:
+  needs: beanstalkd
+  ports: [11300]
+  always: [beanstalkd-no-auth]
+  run: beanstalkd
+
+BusyBox telnetd:
+  needs: busybox
+  ports: [23]
+  weak: [shell-no-auth]
+  always: [telnet-enabled]
+  run: busybox telnetd -F -l «/bin/sh¦/bin/login»
+
+Caddy:
+  needs: caddy
+  ports: [80, 2019]
+  weak: [caddy-no-auth, directory-listing, go-expvar]
+  run: caddy run
+  files:
+    Caddyfile: |
+      {
+        admin «$ADDRESS:2019¦off»
+      }
+      :80 «¦:2019» {
+        file_server «browse¦»
+      }
+
+ClickHouse:
+  needs: clickhouse-server
+  ports: [8123, 9000]
+  weak: [clickhouse-native-no-auth, clickhouse-no-auth]
+  run: clickhouse-server --config-file=config.xml
+  files:
+    config.xml: |
+      <yandex>
+        <listen_host>$ADDRESS</listen_host><http_port>8123</http_port><tcp_port>9000</tcp_port>
+        <logger/><path>$DIR/</path><mark_cache_size>1000000</mark_cache_size>
+        <profiles><default/></profiles><quotas><default/></quotas>
+        <users><default>
+          <password>«¦$PASSWORD»</password><networks><ip>::/0</ip></networks>
+          <profile>default</profile><quota>default</quota>
+        </default></users>
+      </yandex>
+
+Consul:
+  needs: consul
+  ports: [8500]
+  weak: [consul-no-auth]
+  run: consul agent -dev -client $ADDRESS «¦-hcl 'acl { enabled = true, default_policy = "deny" }'»
+  ready: grep -q "leadership acquired" log
+
+CouchDB:
+  needs: couchdb
+  ports: [5984]
+  weak: [couchdb-default-login, couchdb-no-auth]
+  run: ERL_FLAGS="-couch_ini $DIR/couch.ini" couchdb
+  files:
+    couch.ini: |
+      [couchdb]
+      database_dir = $DIR
+      view_index_dir = $DIR
+      [admins]
+      admin = «admin¦$PASSWORD»
+      [chttpd]
+      bind_address = $ADDRESS
+      port = 5984
+      admin_only_all_dbs = «false¦true»
+
+CUPS:
+  needs: cupsd
+  ports: [631]
+  weak: [cups-no-auth]
+  run: mkdir -p /run/cups/certs && cupsd -f -c $DIR/cupsd.conf -s $DIR/files.conf
+  files:
+    files.conf: "ServerRoot $DIR\nErrorLog stderr"
+    cupsd.conf: |
+      Port 631
+      ServerAlias *
+      WebInterface Yes
+      <Location /admin>
+        «Allow all¦Require valid-user»
+        AuthType «None¦Basic»
+      </Location>
+
+Dask:
+  needs: dask
+  ports: [8787]
+  always: [dask-no-auth]
+  run: dask scheduler --host $ADDRESS
+
+Datasette:
+  needs: datasette
+  ports: [8001]
+  weak: [datasette-no-auth]
+  run: datasette --host $ADDRESS --metadata metadata.json
+  files:
+    metadata.json: '{"allow": «true¦false»}'
+
+dnsmasq:
+  needs: dnsmasq
+  udp: [53]
+  weak: [dns-open-resolver]
+  run: dnsmasq -d -C /dev/null --no-resolv «--address=/#/¦»
+
+Docker:
+  needs: dockerd
+  ports: [2375]
+  always: [docker-no-auth]
+  run: >-
+    dockerd -H tcp://$ADDRESS:2375 --tls=false --data-root $DIR/data --bridge none --iptables=false
+    --storage-driver vfs
+  ready: grep -q "API listen" log
+
+Dovecot:
+  needs: dovecot
+  ports: [110, 143]
+  weak: [imap-cleartext, pop3-cleartext]
+  run: openssl req -x509 -noenc -subj /CN=mail -keyout key -out crt && dovecot -F -c dovecot.conf
+  files:
+    dovecot.conf: |
+      protocols = imap pop3
+      listen = $ADDRESS
+      base_dir = /run/dovecot-$ADDRESS
+      state_dir = $DIR/state
+      ssl = «no¦required»
+      ssl_cert = <$DIR/crt
+      ssl_key = <$DIR/key
+      passdb {
+        driver = pam
+      }
+
+Dropbear:
+  needs: dropbear
+  ports: [22]
+  always: [ssh-sha1, ssh-weak-host-key]
+  run: dropbearkey -t rsa -s 1024 -f key && dropbear -F -E -s -r key
+
+etcd:
+  needs: etcd
+  ports: [2379]
+  weak: [etcd-no-auth]
+  run: etcd --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://$ADDRESS:2379
+  ready: |
+    post() { curl -f $ADDRESS:2379/v3/auth/$1 -d "$2"; }
+    post user/add '{"name": "root", "password": "$PASSWORD"}' &&
+      post user/grant '{"user": "root", "role": "root"}' «¦&& post enable {}»
+
+Flower:
+  needs: celery
+  ports: [5555]
+  weak: [flower-no-auth]
+  run: celery --broker memory:// flower «¦--basic-auth=ops:$PASSWORD»
+
+Gearman:
+  needs: gearmand
+  ports: [4730]
+  always: [gearman-no-auth]
+  run: gearmand --log-file stderr
+
+Git:
+  needs: git
+  ports: [9418]
+  weak: [git-daemon-no-auth]
+  run: |
+    git init app && git -C app -c user.name=a -c user.email=a@a.test commit --allow-empty -m a
+    git daemon --base-path=$DIR «--export-all¦»
+
+Glances:
+  needs: glances
+  ports: [61208]
+  weak: [glances-no-auth]
+  run: printf '$PASSWORD\n$PASSWORD\nn\n' | glances -w -B $ADDRESS --disable-check-update «¦--password»
+
+GNU telnetd:
+  needs: telnetd xinetd
+  ports: [23]
+  weak: [shell-no-auth]
+  always: [telnet-enabled]
+  run: xinetd -dontfork -f xinetd.conf
+  files:
+    xinetd.conf: |
+      service telnet
+      {
+        socket_type = stream
+        wait = no
+        user = root
+        server = /usr/sbin/telnetd
+        «server_args = -E /bin/bash¦»
+      }
+
+HAProxy:
+  needs: haproxy
+  ports: [8404, 9999]
+  weak: [haproxy-stats-no-auth]
+  always: [haproxy-socket-no-auth]
+  run: haproxy -f haproxy.cfg
+  files:
+    haproxy.cfg: |
+      global
+        maxconn 100
+        stats socket $ADDRESS:9999
+      listen statistics
+        mode http
+        bind $ADDRESS:8404
+        stats uri /stats
+        «¦stats auth ops:$PASSWORD»
+
+Icecast:
+  needs: icecast2
+  ports: [8000]
+  weak: [icecast-default-login]
+  run: icecast2 -c icecast.xml
+  files:
+    icecast.xml: |
+      <icecast>
+        <authentication>
+          <admin-user>admin</admin-user><admin-password>«hackme¦$PASSWORD»</admin-password>
+        </authentication>
+        <listen-socket><port>8000</port></listen-socket>
+        <logging><accesslog>-</accesslog><errorlog>-</errorlog></logging>
+        <security><changeowner><user>nobody</user><group>nogroup</group></changeowner></security>
+      </icecast>
+
+InfluxDB:
+  needs: influxd
+  ports: [8086]
+  weak: [influxdb-no-auth]
+  run: INFLUXDB_HTTP_AUTH_ENABLED=«false¦true» influxd -config /dev/null
+
+Java:
+  needs: rmiregistry
+  ports: [1099, 5005]
+  always: [java-rmi-exposed, jdwp-no-auth]
+  run: rmiregistry -J-agentlib:jdwp=transport=dt_socket,server=y,suspend=n,address=$ADDRESS:5005
+
+Kubernetes:
+  needs: kube-apiserver etcd
+  ports: [6443]
+  weak: [kubernetes-no-auth]
+  run: |
+    etcd --data-dir etcd &
+    openssl genrsa -out key
+    kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --advertise-address 192.0.2.1 \
+      --service-account-issuer test --service-account-key-file key --service-account-signing-key-file key \
+      --authorization-mode ABAC --authorization-policy-file policy.json
+  ready: curl -fk https://$ADDRESS:6443/readyz
+  files:
+    policy.json: >-
+      {"apiVersion": "abac.authorization.kubernetes.io/v1beta1", "kind": "Policy", "spec":
+      {"user": "system:anonymous", "nonResourcePath": "/readyz" «, "namespace": "*", "resource": "*"¦»}}
+
+libcoap:
+  needs: coap-server-notls
+  udp: [5683]
+  always: [coap-no-auth]
+  run: coap-server-notls -A $ADDRESS
+
+lighttpd:
+  needs: lighttpd php-fpm8.2
+  ports: [80]
+  weak: [lighttpd-status, php-fpm-status]
+  run: php-fpm8.2 -nR -y fpm.conf && lighttpd -D -f lighttpd.conf
+  files:
+    fpm.conf: "error_log=$DIR/log\n[www]\nlisten=9000\npm=static\npm.max_children=1\n«pm.status_path=/status¦»"
+    lighttpd.conf: |
+      server.document-root = "$DIR"
+      server.modules = ("mod_status", "mod_fastcgi")
+      fastcgi.server = ("/status" => (("host" => "127.0.0.1", "port" => 9000, "check-local" => "disable")))
+      «status.status-url = "/server-status"¦»
+
+Mailpit:
+  needs: mailpit
+  ports: [8025]
+  weak: [mail-catcher-no-auth]
+  run: «¦MP_UI_AUTH=ops:$PASSWORD» mailpit --database mail.db
+
+Meilisearch:
+  needs: meilisearch
+  ports: [7700]
+  weak: [meilisearch-no-auth]
+  run: meilisearch --no-analytics --http-addr $ADDRESS:7700 «¦--master-key $PASSWORD»
+
+memcached:
+  needs: memcached
+  udp: [11211]
+  always: [memcached-udp]
+  run: memcached -u nobody -l $ADDRESS -U 11211
+
+Mercurial:
+  needs: hg
+  ports: [8000]
+  weak: [repository-browser-no-auth]
+  run: hg init && hg serve «¦--config web.allow_read=ops»
+
+MicroSocks:
+  needs: microsocks
+  ports: [1080]
+  weak: [socks-open-proxy]
+  run: microsocks «¦-u ops -P $PASSWORD»
+
+MiniDLNA:
+  needs: minidlnad
+  ports: [8200]
+  always: [dlna-no-auth]
+  run: minidlnad -S -f minidlna.conf -P $DIR/pid
+  files:
+    minidlna.conf: "media_dir=$DIR\ndb_dir=$DIR\nlog_dir=$DIR\nnetwork_interface=lo"
+
+MinIO:
+  needs: minio
+  ports: [9000, 9001]
+  weak: [minio-default-login, s3-public-listing]
+  run: «¦MINIO_ROOT_USER=ops MINIO_ROOT_PASSWORD=$PASSWORD» minio server data --console-address :9001
+  ready: >-
+    «$PYTHON -c "import minio; s3 = minio.Minio('$ADDRESS:9000', 'minioadmin', 'minioadmin', secure=False);
+    s3.make_bucket('backups'); s3.set_bucket_policy('backups', open('policy.json').read())"¦true»
+  files:
+    policy.json: >-
+      {"Version": "2012-10-17", "Statement":
+      [{"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::backups"}]}
+
+Monit:
+  needs: monit
+  ports: [2812]
+  weak: [monit-no-auth]
+  run: &monit chmod 600 monitrc && monit -I -d 60 -c monitrc -p $DIR/pid -s $DIR/state
+  files:
+    monitrc: set idfile $DIR/id set httpd port 2812 allow «127.0.0.0/8¦ops:"$PASSWORD"» check system test
+
+Monit, with a login:
+  needs: monit
+  ports: [2812]
+  weak: [monit-default-login]
+  run: *monit
+  files:
+    monitrc: set idfile $DIR/id set httpd port 2812 allow admin:"«monit¦$PASSWORD»" check system test
+
+Mosquitto:
+  needs: mosquitto
+  ports: [21883] # not its usual port
+  weak: [mqtt-no-auth]
+  run: mosquitto -c mosquitto.conf
+  files:
+    mosquitto.conf: "listener 21883\nallow_anonymous «true¦false»"
+
+Munin:
+  needs: munin-node
+  ports: [4949]
+  weak: [munin-no-auth]
+  run: mount -t tmpfs none /etc/munin/plugins && munin-node --foreground --config $DIR/node.conf
+  files:
+    node.conf: "host $ADDRESS\nport 4949\nuser root\ngroup root\nhost_name test\nallow «.*¦^192»"
+
+NATS:
+  needs: nats-server
+  ports: [4222, 8222]
+  weak: [nats-no-auth]
+  always: [nats-monitoring-no-auth]
+  run: nats-server -m 8222 «¦--auth $PASSWORD»
+
+nbd-server:
+  needs: nbd-server
+  ports: [10809]
+  weak: [nbd-no-auth]
+  run: nbd-server -C nbd.conf && sleep infinity
+  files:
+    nbd.conf: "[generic]\nlistenaddr = $ADDRESS\nallowlist = «true¦false»\n[disk]\nexportname = $DIR/nbd.conf"
+
+Netdata:
+  needs: netdata
+  ports: [19999]
+  weak: [netdata-no-auth]
+  twin_blocks: true # It answers 403 to everything, which cannot be told from a ban.
+  run: netdata -D -u root -i $ADDRESS -c netdata.conf
+  ready: curl -s $ADDRESS:19999/api/v1/info | grep -Eq "version|allowed"
+  files:
+    netdata.conf: |
+      [directories]
+      cache = $DIR
+      lib = $DIR
+      log = $DIR
+      web = /usr/share/netdata
+      plugins = $DIR
+      [web]
+      allow dashboard from = «*¦192.0.2.1»
+
+NFS-Ganesha:
+  needs: ganesha.nfsd
+  ports: [2049]
+  weak: [nfs-no-auth]
+  run: ganesha.nfsd -F -L STDERR -f ganesha.conf -p $DIR/pid
+  ready: grep -q "SERVER INITIALIZED" log
+  files:
+    ganesha.conf: |
+      NFS_CORE_PARAM { Protocols = 4; Enable_RQUOTA = false; }
+      NFSv4 { Graceless = true; }
+      EXPORT {
+        Export_Id = 1; Path = /data; Pseudo = /data; FSAL { Name = MEM; }
+        CLIENT { Clients = «*¦192.0.2.1»; Access_Type = RO; }
+      }
+
+nginx, serving files:
+  needs: nginx
+  ports: [80]
+  weak: [
+    admin-page-no-auth, database-password-in-page, exposed-archive, exposed-config, exposed-credentials,
+    exposed-env-copy, exposed-htpasswd, exposed-log, exposed-private-key, exposed-shell-history, exposed-sqlite,
+    api-data-no-auth, cors-any-origin, nginx-status, private-key-in-page, token-in-page,
+  ]
+  run: |
+    openssl genrsa -out weak/server.key && cat weak/server.key >>weak/app.js
+    printf 'token = "ghp_%036d"' 1 >>weak/app.js
+    echo "ops:$(openssl passwd -apr1 $PASSWORD)" >weak/.htpasswd
+    $PYTHON -c "import sqlite3; sqlite3.connect('weak/app.db').execute('CREATE TABLE t (a)')"
+    tar czf weak/backup.tar.gz twin
+    nginx -p $DIR -c nginx.conf -e stderr
+  files:
+    nginx.conf: |
+      daemon off; pid pid; user root; events {}
+      http { server {
+        access_log weak/access.log; root «weak¦twin»; «location /nginx_status { stub_status; }¦»
+        add_header Access-Control-Allow-Origin «$http_origin¦https://shop.test»;
+        add_header Access-Control-Allow-Credentials true;
+      } }
+    weak/api/users: '[{"email": "ana@shop.test"}]'
+    weak/index.html: &page <title>Shop</title><script src="app.js"></script>
+    weak/app.js: connect("postgres://shop:$PASSWORD-1@db/shop")
+    weak/admin/index.html: <title>Shop admin</title><table></table>
+    weak/.aws/credentials: "[default]\naws_secret_access_key = $PASSWORD"
+    weak/.bash_history: mysql -p$PASSWORD
+    weak/.env.production: DB_PASSWORD=$PASSWORD
+    weak/config.json: '{"password": "$PASSWORD"}'
+    twin/index.html: *page
+    twin/app.js: hints = ["postgres://user:password@host", "-----BEGIN PRIVATE KEY-----", "AKIAIOSFODNN7EXAMPLE"]
+    twin/admin/index.html: <title>Shop admin</title><form><input type="password"></form>
+    twin/config.json: '{"showPassword": true, "secret": ""}'
+
+nginx, serving repositories:
+  needs: hg svn nginx
+  ports: [80]
+  weak: [exposed-hg, exposed-svn]
+  run: svnadmin create repo && svn checkout file://$DIR/repo html && hg init html && nginx -p $DIR -c nginx.conf
+  files:
+    nginx.conf: daemon off; pid pid; events {} http { server { access_log off; «¦location /. { deny all; }» } }
+
+nginx, with TLS:
+  needs: nginx
+  ports: [443]
+  weak: [default-login, tls-anonymous-cipher, tls-expiring, tls-weak-cipher, tls-weak-signature]
+  run: |
+    openssl req -x509 -noenc -subj /CN=web -keyout key -out crt «-sha1 -days 3¦»
+    nginx -p $DIR -c nginx.conf -e stderr
+  files:
+    html/index.html: Welcome
+    users: admin:{PLAIN}«admin¦$PASSWORD»
+    nginx.conf: |
+      daemon off; pid pid; events {}
+      http { server {
+        listen 443 ssl; access_log off; auth_basic Staff; auth_basic_user_file users;
+        ssl_certificate crt; ssl_certificate_key key; ssl_protocols TLSv1.2; «ssl_ciphers ALL:eNULL:@SECLEVEL=0;¦»
+      } }
+
+Node.js:
+  needs: node
+  ports: [9229]
+  always: [devtools-no-auth]
+  run: node --inspect=$ADDRESS -e "setInterval(() => {}, 1000)"
+
+Nomad:
+  needs: nomad
+  ports: [4646]
+  weak: [nomad-no-auth]
+  run: nomad agent -server -bootstrap-expect 1 -data-dir $DIR -config nomad.hcl «¦-acl-enabled»
+  ready: grep -q "leadership acquired" log
+  files:
+    nomad.hcl: advertise { http = "$ADDRESS", rpc = "$ADDRESS", serf = "$ADDRESS" }
+
+NTPsec:
+  needs: ntpd
+  udp: [123]
+  weak: [ntp-control-queries]
+  run: unshare --map-root-user ntpd -n -c $DIR/ntp.conf # In a user namespace it cannot set the clock.
+  files:
+    ntp.conf: "disable ntp kernel\nrestrict default «¦noquery»\nrestrict 127.0.0.1 «¦noquery»"
+
+OpenLDAP:
+  needs: slapd
+  ports: [389]
+  weak: [ldap-anonymous]
+  run: slapadd -f slapd.conf -l entries.ldif && slapd -d 0 -f slapd.conf
+  files:
+    entries.ldif: "dn: o=corp\nobjectClass: organization\no: corp"
+    slapd.conf: |
+      include /etc/ldap/schema/core.schema
+      moduleload back_mdb
+      database mdb
+      suffix o=corp
+      directory $DIR
+      «¦access to * by users read by anonymous auth»
+
+OpenSSH:
+  needs: sshd
+  ports: [22]
+  weak: [ssh-sha1, ssh-weak-host-key]
+  run: |
+    mkdir -p /run/sshd && ssh-keygen -t rsa -b «1024¦2048» -N '' -f key
+    /usr/sbin/sshd -D -f /dev/null -h $DIR/key «-o HostKeyAlgorithms=+ssh-rsa¦»
+
+PHP:
+  needs: php
+  ports: [8000]
+  weak: [stack-trace]
+  run: php -n -d display_errors=«1¦0» -S $ADDRESS:8000
+  files:
+    index.php: <?php http_response_code(404); echo $undefined;
+
+PHP-FPM:
+  needs: php-fpm8.2
+  ports: [9000]
+  weak: [fastcgi-no-auth]
+  run: php-fpm8.2 -nFR -y fpm.conf
+  files:
+    fpm.conf: |
+      error_log = $DIR/log
+      [www]
+      listen = $ADDRESS:9000
+      pm = static
+      pm.max_children = 4
+      «¦listen.allowed_clients = 192.0.2.1»
+
+Prometheus, under a path:
+  needs: prometheus
+  ports: [29090]
+  weak: [prometheus-no-auth]
+  run: >-
+    prometheus --config.file=/dev/null --storage.tsdb.path=data --web.listen-address=:29090
+    --web.external-url=http://$ADDRESS:29090/monitoring «¦--web.config.file=web.yml»
+  ready: grep -q "Server is ready" log
+  files:
+    web.yml: *web
+
+Pushgateway:
+  needs: prometheus-pushgateway
+  ports: [9091]
+  weak: [pushgateway-no-auth]
+  run: prometheus-pushgateway --persistence.file= «¦--web.config.file=web.yml»
+  files:
+    web.yml: *web
+
+pypiserver:
+  needs: pypi-server
+  ports: [8080]
+  weak: [package-index-no-auth]
+  run: touch users && pypi-server run «¦-a list,download -P users» .
+
+RabbitMQ:
+  needs: /usr/lib/rabbitmq/bin/rabbitmq-server
+  ports: [4369, 5672, 15672]
+  weak: [amqp-default-login, rabbitmq-default-login]
+  always: [epmd-no-auth]
+  run: >-
+    RABBITMQ_NODENAME=test@localhost RABBITMQ_CONFIG_FILE=$DIR/rabbit.config RABBITMQ_MNESIA_BASE=$DIR/data
+    RABBITMQ_LOG_BASE=$DIR RABBITMQ_ENABLED_PLUGINS_FILE=$DIR/plugins /usr/lib/rabbitmq/bin/rabbitmq-server
+  files:
+    plugins: "[rabbitmq_management]."
+    rabbit.config: '[{rabbit, [{loopback_users, []} «¦, {default_pass, <<"$PASSWORD">>}»]}].'
+
+rclone:
+  needs: rclone
+  ports: [5572, 8080]
+  weak: [directory-listing, rclone-no-auth, webdav-no-auth]
+  run: rclone serve webdav . --addr :8080 --rc --rc-addr :5572 «--rc-no-auth¦--user ops --pass $PASSWORD»
+
+Redis:
+  needs: redis-server
+  ports: [6379]
+  weak: [redis-default-login]
+  run: redis-server --requirepass «foobared¦$PASSWORD»
+
+rpcbind:
+  needs: rpcbind
+  udp: [111]
+  always: [rpcbind-exposed]
+  run: mkdir -p /run/rpcbind && rpcbind -f
+
+Samba, with SMB 3 only:
+  needs: smbd
+  ports: [445]
+  udp: [137]
+  weak: [smb-guest-share]
+  always: [netbios-exposed]
+  run: mkdir -p /run/samba; nmbd -F -s $DIR/smb.conf & smbd -F -s $DIR/smb.conf
+  files:
+    smb.conf: |
+      [global]
+      interfaces = $ADDRESS/8
+      server min protocol = SMB3
+      map to guest = bad user
+      private dir = $DIR
+      state directory = $DIR
+      cache directory = $DIR
+      lock directory = $DIR
+      pid directory = $DIR
+      [Lohnbüro]
+      path = $DIR
+      guest ok = «yes¦no»
+
+Sinatra:
+  needs: /usr/share/doc/ruby-sinatra/copyright
+  ports: [4567]
+  weak: [rails-debug]
+  run: ruby app.rb -o $ADDRESS -e «development¦production»
+  files:
+    app.rb: require "sinatra"
+
+Squid:
+  needs: squid
+  ports: [3128]
+  weak: [http-open-proxy]
+  run: unshare --mount sh -c 'mount -t tmpfs none /dev/shm && squid -N -f squid.conf'
+  files:
+    squid.conf: |
+      http_port 3128
+      pid_filename none
+      access_log none
+      cache_log /dev/null
+      pinger_enable off
+      dns_timeout 100 milliseconds
+      dns_retransmit_interval 100 milliseconds
+      http_access «allow¦deny» all
+
+Subversion:
+  needs: svnserve
+  ports: [3690]
+  weak: [svnserve-no-auth]
+  run: svnadmin create repo && svnserve -d --foreground -r . --config-file svnserve.conf
+  files:
+    svnserve.conf: "[general]\nanon-access = «read¦none»"
+
+Supervisor:
+  needs: supervisord
+  ports: [9001]
+  weak: [supervisor-default-login]
+  run: supervisord -n -c supervisord.conf
+  files:
+    supervisord.conf: "[supervisord]\n[inet_http_server]\nport=*:9001\nusername=user\npassword=«123¦$PASSWORD»"
+
+Syncthing:
+  needs: syncthing
+  ports: [8384]
+  weak: [syncthing-no-auth]
+  run: >-
+    syncthing generate «¦--gui-user ops --gui-password $PASSWORD» &&
+    STHASHING=standard syncthing serve --no-browser --gui-address 0.0.0.0:8384
+
+Tarantool:
+  needs: tarantool
+  ports: [3301]
+  weak: [tarantool-no-auth]
+  run: tarantool app.lua
+  files:
+    app.lua: «require("console").listen("$ADDRESS:3301")¦box.cfg{listen = 3301}»
+
+tftp-hpa:
+  needs: in.tftpd
+  udp: [69]
+  always: [tftp-exposed]
+  run: in.tftpd --foreground --address $ADDRESS --secure $DIR
+
+tgt:
+  needs: tgtd
+  ports: [3260]
+  weak: [iscsi-discovery-no-auth]
+  run: tgtd -f
+  ready: >-
+    tgtadm -m target -o new --tid 1 -T iqn.2026-01.test:disk &&
+    tgtadm -m account -o new --user ops --password $PASSWORD «¦&& tgtadm -m account -o bind --user ops»
+
+TigerVNC:
+  needs: Xtigervnc
+  ports: [5901, 6001]
+  weak: [vnc-no-auth, x11-no-auth]
+  run: >-
+    xauth -f cookies add :1 . $(mcookie) &&
+    Xtigervnc :1 -nolock -nolisten unix -listen tcp -auth cookies «-ac -SecurityTypes None¦»
+
+Tinyproxy:
+  needs: tinyproxy
+  ports: [8888]
+  weak: [http-open-proxy]
+  run: tinyproxy -d -c tinyproxy.conf
+  files:
+    tinyproxy.conf: "Port 8888\nTimeout 60\n«¦BasicAuth ops $PASSWORD»"
+
+Tomcat:
+  needs: /usr/share/tomcat10/bin/catalina.sh
+  ports: [8009]
+  always: [ajp-exposed]
+  run: CATALINA_BASE=$DIR /usr/share/tomcat10/bin/catalina.sh run
+  ready: grep -q "Server startup" log
+  files:
+    conf/server.xml: |
+      <Server port="-1"><Service name="test">
+        <Connector protocol="AJP/1.3" address="$ADDRESS" port="8009" secretRequired="false"/>
+        <Engine name="test" defaultHost="test"><Host name="test"/></Engine>
+      </Service></Server>
+
+Traefik:
+  needs: traefik
+  ports: [8080]
+  weak: [traefik-no-auth]
+  run: traefik --ping «--api.insecure¦»
+  ready: curl -f $ADDRESS:8080/ping
+
+Transmission:
+  needs: transmission-daemon
+  ports: [9091]
+  weak: [transmission-no-auth]
+  run: transmission-daemon -f «--no-auth¦--auth -u ops -v $PASSWORD»
+
+Transmission, with a login:
+  needs: transmission-daemon
+  ports: [9091]
+  weak: [transmission-default-login]
+  run: transmission-daemon -f --auth -u transmission -v «transmission¦$PASSWORD»
+
+ttyd:
+  needs: ttyd
+  ports: [7681]
+  weak: [web-terminal-no-auth]
+  run: ttyd «¦--credential ops:$PASSWORD» true
+
+Unbound:
+  needs: unbound
+  udp: [53]
+  weak: [dns-open-resolver]
+  run: unbound -d -c unbound.conf
+  files:
+    unbound.conf: 'server: interface: $ADDRESS username: "" pidfile: "" «¦access-control: 127.0.0.0/8 refuse»'
+
+uWSGI:
+  needs: uwsgi-core
+  ports: [1717]
+  always: [uwsgi-stats-no-auth]
+  run: uwsgi-core --master --socket app.sock --stats $ADDRESS:1717
+
+Varnish:
+  needs: varnishd
+  ports: [6082]
+  weak: [varnish-no-auth]
+  run: varnishd -F -j none -n $DIR -f '' -T $ADDRESS:6082 «-S none¦»
+
+VictoriaMetrics:
+  needs: victoria-metrics
+  ports: [8428]
+  weak: [victoriametrics-no-auth]
+  run: victoria-metrics -storageDataPath data «¦-httpAuth.username ops -httpAuth.password $PASSWORD»
+
+xinetd:
+  needs: xinetd
+  udp: [19]
+  weak: [chargen-exposed]
+  run: xinetd -dontfork -f xinetd.conf
+  files:
+    xinetd.conf: |
+      service chargen
+      {
+        type = INTERNAL
+        socket_type = dgram
+        wait = yes
+        bind = $ADDRESS
+        «¦only_from = 192.0.2.1»
+      }
+
+xrdp:
+  needs: xrdp
+  ports: [3389]
+  weak: [rdp-weak-encryption]
+  always: [rdp-no-nla]
+  run: |
+    sed 's/^security_layer=.*/security_layer=«rdp¦tls»/' /etc/xrdp/xrdp.ini >xrdp.ini
+    xrdp --nodaemon --config xrdp.ini
+
+Zabbix agent:
+  needs: zabbix_agentd
+  ports: [10050]
+  weak: [zabbix-agent-no-auth]
+  run: zabbix_agentd -f -c agent.conf
+  files:
+    agent.conf: "AllowRoot=1\nLogType=console\nPidFile=$DIR/pid\nServer=«0.0.0.0/0¦192.0.2.1»"
+
+ZooKeeper:
+  needs: /usr/share/java/zookeeper.jar
+  ports: [2181]
+  weak: [zookeeper-no-auth]
+  run: >-
+    java -cp /usr/share/java/zookeeper.jar -Dzookeeper.admin.enableServer=false
+    «¦-Dzookeeper.enforce.auth.enabled=true -Dzookeeper.enforce.auth.schemes=digest»
+    org.apache.zookeeper.server.ZooKeeperServerMain 2181 data
+  ready: echo srvr | curl -s telnet://$ADDRESS:2181 | grep -q Mode

@@ -1,0 +1,137 @@
+"""A program that starts real servers in a private namespace, runs the built-in probes and prints the results.
+
+Its argument is a name from `servers.yaml`, or `estate` for the scan benchmark's estate.
+"""
+
+import asyncio
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import yaml
+
+from benchmarks.scan.estate import start_estate
+from benchmarks.scan.hosts import CACHE, Host, prepare_namespace
+from runlane.probes import netcheck, portprobe, udpcheck, webcheck
+from runlane.probes.job import RunJob
+from tests.support.scanner.probe_servers import run_job
+
+SERVERS: dict[str, dict[str, Any]] = yaml.load(
+    (Path(__file__).parents[2] / "integration/checks/servers.yaml").read_bytes(), yaml.CSafeLoader
+)
+SEARCH_PATH = os.pathsep.join(["/usr/sbin", "/usr/bin", *map(str, sorted(CACHE.glob("*/bin")))])
+FOLDER = Path("/run")
+"""Replaced by an empty file system, which also takes the servers' PID files and sockets."""
+START_TIMEOUT_S = 240
+
+
+async def scan(
+    host: Host, ports: Iterable[int], earlier: Any = None, *, has_udp: bool = True
+) -> dict[str, Any]:
+    """Return the host's `ports` and `findings`, and the IDs of the conclusive checks as `covered`.
+
+    `earlier` is the result for the weak host, whose findings the twin is to resolve.
+    """
+    results: dict[str, Any] = {"ports": {}, "findings": [], "covered": []}
+
+    async def check(probe: RunJob, **fields: Any) -> None:
+        records, done = await run_job(
+            probe, {**target, **fields}, default_logins=True, max_pages=10, timeout_s=300
+        )
+        results["findings"] += records
+        results["covered"] += done.coverage.get("checks", [])
+        if probe is udpcheck.run_job:
+            results["covered"] += done.coverage.get("ruled_out", [])
+
+    async def check_port(port: int) -> None:
+        if (record := earlier and earlier["ports"].get(port)) is None:
+            [record], _ = await run_job(portprobe.run_job, target, ports=port, timeout_s=300)
+        results["ports"][port] = record
+        await check(netcheck.run_job, port=port, tls=record["tls"], service=record.get("service"))
+        if record.get("service") == "http":
+            known = (
+                [f"{each['check']} {each['url']}" for each in earlier["findings"] if "url" in each]
+                if earlier
+                else []
+            )
+            await check(webcheck.run_job, port=port, tls=bool(record["tls"]), known_findings=known)
+
+    target = {"host": host.name, "address": host.address}
+    await asyncio.gather(*map(check_port, ports), *([check(udpcheck.run_job)] if has_udp else []))
+    return results
+
+
+def start(host: Host, server: dict[str, Any]) -> None:
+    environment = (
+        f"export PATH={SEARCH_PATH} PYTHON={sys.executable} JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1"
+    )
+    scripts = {f"{name}.sh": f"{environment}\n{server.get(name, '')}" for name in ("run", "ready")}
+    for name, text in {**server.get("files", {}), **scripts}.items():
+        host.write(name, "\n" + re.sub("«(.*?)¦(.*?)»", host.choose(r"\1", r"\2"), text))
+    host.serve("sh run.sh", {})
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < deadline and host.servers[0].poll() is None:
+        sockets = [each for each in psutil.net_connections() if not each.raddr]
+        if {each.laddr.port for each in sockets if each.laddr} >= {
+            *server.get("ports", ()),
+            *server.get("udp", ()),
+        }:
+            with suppress(RuntimeError):
+                host.run("sh ready.sh")
+                return
+        time.sleep(0.1)
+    sys.exit(f"The server did not start:\n{host.read_log()}")
+
+
+def scan_server(server: dict[str, Any]) -> list[Any]:
+    """Return the results of the weak server and then of its twin, if it has one."""
+    results: list[Any] = []
+    for setting in ("ip_unprivileged_port_start", "tcp_max_tw_buckets"):
+        Path("/proc/sys/net/ipv4", setting).write_text("0")
+    for address in ("127.20.0.10", "127.20.0.110")[: 1 + ("weak" in server)]:
+        host = Host(address, address, FOLDER / address, is_weak=not results)
+        start(host, server)
+        results.append(asyncio.run(scan(host, server.get("ports", ()), *results, has_udp="udp" in server)))
+        with suppress(ProcessLookupError, ChildProcessError):
+            while True:
+                os.kill(-1, signal.SIGKILL)  # every other process in this PID namespace
+                os.wait()
+    return results
+
+
+async def scan_estate(hosts: dict[str, Host]) -> dict[str, Any]:
+    """Return the results of each weak host and its twin, by the first label of the host's name."""
+
+    async def scan_pair(label: str) -> tuple[str, Any]:
+        weak, twin = hosts[label], hosts[f"{label}-ok"]
+        earlier = await scan(weak, weak.protocols)
+        return label, [earlier, await scan(twin, twin.protocols, earlier)]
+
+    return dict(await asyncio.gather(*(scan_pair(label) for label in hosts if f"{label}-ok" in hosts)))
+
+
+def main(name: str) -> object:
+    if os.getpid() != 1:
+        sys.exit("Start this program with benchmarks.scan.hosts.ISOLATE.")
+    resolver = Path("/etc/resolv.conf").resolve()
+    subprocess.run(["mount", "-t", "tmpfs", "none", FOLDER], check=True)
+    if resolver.is_relative_to(FOLDER):  # as with systemd-resolved
+        resolver.parent.mkdir(parents=True, exist_ok=True)
+        resolver.touch()
+    prepare_namespace(FOLDER)
+    if name == "estate":
+        return asyncio.run(scan_estate({host.name.split(".")[0]: host for host in start_estate(FOLDER)}))
+    return scan_server(SERVERS[name])
+
+
+if __name__ == "__main__":
+    json.dump(main(sys.argv[1]), sys.stdout)
