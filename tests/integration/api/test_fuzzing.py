@@ -43,6 +43,8 @@ def describe(request: Any, response: httpx2.Response, problem: str | None = None
 
 async def test_rest_operations(api: ApiHarness, caller: Caller, fuzzing: ModuleType) -> None:
     ids = await create_resources(api, caller)
+    async with api.caller("disposable") as disposable:
+        ids["workspace_id"] = str(disposable.workspace_id)
     generator = fuzzing.RequestGenerator(api.app.openapi())
     skipped = {*ENDLESS, "/v1/jobs/{job_id}/tail", "/healthz", "/readyz"}
     selected = [(method, path) for method, path in operations(api) if path not in skipped]
