@@ -43,6 +43,8 @@ class _Expectation:
     record: Mapping[str, object]
     """Fields that one of the job's records must have."""
     options: Mapping[str, object] = field(default_factory=dict)
+    target: Mapping[str, object] = field(default_factory=dict)
+    """The fields in which the job's target differs from the lab's website."""
 
 
 _OPEN_PORT: Final = _Expectation("the open port", {"port": _PORT}, {"ports": [_PORT]})
@@ -51,7 +53,12 @@ EXPECTATIONS: Final = {
     "katana": _Expectation("a linked page", {"url": f"{_URL}one"}),
     "naabu": _OPEN_PORT,
     "nmap": _OPEN_PORT,
-    "nmapprobe": _Expectation("the port's protocol", {"service": "http"}),
+    # The website refuses nmap's version probes, which have no Host header.
+    "nmapprobe": _Expectation(
+        "the port's protocol",
+        {"service": "smtp"},
+        target={"host": "mail.lab.test", "open_ports": [12525], "url": None},
+    ),
     "nmapcheck": _Expectation("the Git repository", {"check": "exposed-git"}),
     "nuclei": _Expectation(
         "the match of a test template",
@@ -122,10 +129,10 @@ async def _run_job(tool: str, host: ProgramHost, lab: Lab) -> AttemptResult:
     target = {
         "host": _HOST,
         "port": _PORT,
-        "open_ports": [_PORT],
         "service": "http",
         "tls": False,
         "url": _URL,
+        **EXPECTATIONS[tool].target,
     }
     options = {
         "allow": list(lab.manifest.networks),
