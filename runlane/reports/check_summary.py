@@ -13,9 +13,11 @@ from runlane.registry.lifecycle.states import JobStatus
 from runlane.tools import Category
 from runlane.tools.hosts import format_endpoint
 
+# Neither the proxy test, which every HTTP port gets, nor the silence of an nmap script vouches for a service.
 _COUNTS: Final = f"""
 SELECT count(DISTINCT check_id) AS distinct_checks, count(*) AS total,
-  coalesce(array_agg(DISTINCT j.service_id), '{{}}') AS service_ids
+  coalesce(array_agg(DISTINCT j.service_id)
+    FILTER (WHERE check_id <> '"http-open-proxy"' AND j.tool_id <> 'nmapcheck'), '{{}}') AS service_ids
 FROM jobs j
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
 CROSS JOIN LATERAL jsonb_path_query(a.coverage, '$.checks[*]') AS check_id

@@ -121,6 +121,43 @@ async def test_services_without_a_check_are_named(merge_harness: MergeHarness, o
     assert "No check ran on 1 service." in await get(owner, "report", run=run_id, format="html")
 
 
+@pytest.mark.breaks_invariants  # The job has no events.
+@pytest.mark.parametrize(
+    ("tool", "check", "unchecked"),
+    [("webcheck", "exposed-git", 0), ("nmapcheck", "exposed-git", 1), ("netcheck", "http-open-proxy", 1)],
+)
+async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
+    merge_harness: MergeHarness, owner: Caller, tool: str, check: str, unchecked: int
+) -> None:
+    run_id = await scan(merge_harness, 1, ports=[8080])
+    await merge_harness.rows(
+        """
+        WITH worker AS (
+          INSERT INTO workers (scope, workspace_id, name, token_digest)
+          VALUES ('workspace', $1, 'w', sha256('w')) RETURNING id
+        ), step AS (
+          INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id)
+          VALUES ($1, $2, 'a', 9, 'a', $3)
+        ), job AS (
+          INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, service_id,
+                            spec, status, attempt, completed_at)
+          SELECT $1, $2, 'a', $3, 'probe', 'vulnerabilities', id, id, '{}', 'completed', 1, now()
+          FROM asset_services WHERE workspace_id = $1 RETURNING id
+        )
+        INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation,
+                                  claim_key, ended_at, outcome, coverage)
+        SELECT job.id, 1, $1, uuidv7(), worker.id, uuidv7(), 'k', clock_timestamp(), 'completed', $4 FROM job, worker
+        """,
+        run_id,
+        tool,
+        {"checks": [check]},
+    )
+
+    checks = (await get(owner, "report", run=run_id))["checks"]
+
+    assert (checks["total"], len(checks["unchecked"])) == (1, unchecked)
+
+
 async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, owner: Caller) -> None:
     await scan(merge_harness, 1, EXPOSED_GIT)
     narrow = await scan(merge_harness, 2, ports=[22], scanned="22")
