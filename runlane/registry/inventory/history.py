@@ -211,6 +211,7 @@ JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
 JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
 JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
 WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
+  AND NOT v.check_id ^@ 'nmap:'  -- imported script output, which no scan rechecks
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
        ORDER BY o.observed_at DESC LIMIT 1)

@@ -146,7 +146,8 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
         )
         INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation,
                                   claim_key, ended_at, outcome, coverage)
-        SELECT job.id, 1, $1, uuidv7(), worker.id, uuidv7(), 'k', clock_timestamp(), 'completed', $4 FROM job, worker
+        SELECT job.id, 1, $1, uuidv7(), worker.id, uuidv7(), 'k', clock_timestamp(), 'completed', $4
+        FROM job, worker
         """,
         run_id,
         tool,
@@ -159,7 +160,7 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
 
 
 async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, owner: Caller) -> None:
-    await scan(merge_harness, 1, EXPOSED_GIT)
+    await scan(merge_harness, 1, EXPOSED_GIT, finding("nmap:http-title", severity="info"))
     narrow = await scan(merge_harness, 2, ports=[22], scanned="22")
     full = await scan(merge_harness, 3, EXPOSED_GIT)
 
