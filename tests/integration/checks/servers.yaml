@@ -479,7 +479,7 @@ nginx, serving files:
   weak: [
     admin-page-no-auth, database-password-in-page, exposed-archive, exposed-config, exposed-credentials,
     exposed-env-copy, exposed-htpasswd, exposed-log, exposed-private-key, exposed-shell-history, exposed-sqlite,
-    api-data-no-auth, cors-any-origin, nginx-status, private-key-in-page, token-in-page,
+    api-data-no-auth, cors-any-origin, missing-security-headers, nginx-status, private-key-in-page, token-in-page,
   ]
   run: |
     openssl genrsa -out weak/server.key && cat weak/server.key >>weak/app.js
@@ -495,6 +495,8 @@ nginx, serving files:
         access_log weak/access.log; root «weak¦twin»; «location /nginx_status { stub_status; }¦»
         add_header Access-Control-Allow-Origin «$http_origin¦https://shop.test»;
         add_header Access-Control-Allow-Credentials true;
+        «¦add_header Content-Security-Policy "frame-ancestors shop.test"; add_header Referrer-Policy no-referrer;»
+        «¦add_header X-Content-Type-Options nosniff;»
       } }
     weak/api/users: '[{"email": "ana@shop.test"}]'
     weak/index.html: &page <title>Shop</title><script src="app.js"></script>

@@ -19,7 +19,7 @@ from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
 ESTATE = {
     "www": {
         "Apache": "apache-server-status directory-listing exposed-env exposed-git exposed-php-source "
-        "exposed-sql-dump missing-security-headers phpinfo tls-expired tls-obsolete-version tls-weak-key"
+        "exposed-sql-dump phpinfo tls-expired tls-obsolete-version tls-weak-key"
     },
     "app": {"Tomcat": "tomcat-default-login tomcat-manager-exposed"},
     "monitor": {"Prometheus": "prometheus-no-auth", "Supervisor": "supervisor-no-auth"},

@@ -9,5 +9,5 @@ tested_with: InfluxDB
 http:
   paths: ['/query?q=SHOW%20DATABASES']
   product: influxdb
-  match_headers: 'x-influxdb-(build|version)'
+  match_headers: x-influxdb-build
   match: ['"name":\s*"databases"']

@@ -6,7 +6,7 @@ remediation: Send the missing headers with every HTML page.
 cwe: [CWE-693]
 references: ['https://owasp.org/www-project-secure-headers/']
 nuclei: [http-missing-security-headers]
-tested_with: Apache
+tested_with: nginx
 http:
   paths: [/]
   detector: headers
