@@ -249,10 +249,11 @@ class _Checker:
             return None  # The missing headers may have been cut off.
         if find_match(rule, response):
             if path != "/" and response.status == 200:
-                # If a random path matches too, the server has a catch-all page.
+                # If a random path matches too, the server has a catch-all page. The request has no body,
+                # because a GraphQL or RPC server may answer a query on any path.
                 parent = url.path.removesuffix(self._locate("/", path).path)
                 control = await self._get(
-                    replace(url, path=f"{parent}/{secrets.token_hex(12)}", query=""), rule
+                    replace(url, path=f"{parent}/{secrets.token_hex(12)}", query=""), replace(rule, body="")
                 )
                 if control is not None and find_match(rule, control):
                     return False
@@ -301,10 +302,10 @@ class _Checker:
         if response.redirect and "Host" in self._rules[check].headers:
             response = self._index or response  # The redirect names the other host, so it cannot be followed.
         is_unsupported = response.status in (405, 501) and self._rules[check].method != "GET"
-        # An API's refusal of anonymous clients is no ban, even if it applies to every path.
-        is_denied = (
-            response.status == 403 and response.content_type == "application/json" and "CWE-306" in check.cwe
-        )
+        # A refusal by an API or by the product itself is no ban, even if it applies to every path.
+        is_product = response.headers.get("server", "").partition("/")[0] == self._rules[check].product
+        is_api = is_product or response.content_type == "application/json"
+        is_denied = response.status == 403 and is_api and "CWE-306" in check.cwe
         return (
             False
             if is_unsupported

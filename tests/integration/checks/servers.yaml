@@ -2,6 +2,7 @@
 #
 # In `run` and `files`, «A¦B» stands for A on the weak server and for B on its secure twin.
 #   needs:  the program or file without which the test is skipped
+#   extra:  true if only `make test-checks` installs and runs the server
 #   ready:  a command that succeeds once the server has started, if listening is not enough
 #   weak:   the checks that must fail on the weak server and pass on the twin
 #   always: the checks that must fail on both. A server without `weak` has no secure setting, and no twin.
@@ -689,10 +690,10 @@ Sinatra:
   files:
     app.rb: require "sinatra"
 
-Squid:
+Squid: &squid
   needs: squid
   ports: [3128]
-  weak: [http-open-proxy]
+  weak: [http-open-proxy, squid-manager-no-auth]
   run: unshare --mount sh -c 'mount -t tmpfs none /dev/shm && squid -N -f squid.conf'
   files:
     squid.conf: |
@@ -704,6 +705,14 @@ Squid:
       dns_timeout 100 milliseconds
       dns_retransmit_interval 100 milliseconds
       http_access «allow¦deny» all
+
+Squid, with a resolver:
+  <<: *squid
+  needs: squid dnsmasq
+  run: |
+    dnsmasq -C /dev/null --no-resolv --address=/invalid/ --bind-interfaces --listen-address=$ADDRESS
+    sed -i '/^dns_/d' squid.conf && echo dns_nameservers $ADDRESS >>squid.conf
+    unshare --mount sh -c 'mount -t tmpfs none /dev/shm && squid -N -f squid.conf'
 
 Subversion:
   needs: svnserve
@@ -874,3 +883,206 @@ ZooKeeper:
     «¦-Dzookeeper.enforce.auth.enabled=true -Dzookeeper.enforce.auth.schemes=digest»
     org.apache.zookeeper.server.ZooKeeperServerMain 2181 data
   ready: echo srvr | curl -s telnet://$ADDRESS:2181 | grep -q Mode
+
+Adminer:
+  extra: true
+  needs: php /usr/share/adminer/adminer/index.php
+  ports: [80]
+  always: [database-login-exposed]
+  run: php -S $ADDRESS:80 -t /usr/share/adminer
+
+Ariadne:
+  extra: true
+  needs: tensorboard # Ariadne has no program, and shares this one's environment.
+  ports: [8000]
+  weak: [graphql-introspection]
+  twin_blocks: true # It refuses every request, which cannot be told from a ban.
+  run: $(dirname $(command -v tensorboard))/uvicorn --host $ADDRESS app:app
+  files:
+    app.py: |
+      from ariadne import asgi, make_executable_schema
+      app = asgi.GraphQL(make_executable_schema("type Query { name: String }"), introspection=«True¦False»)
+
+Exim:
+  extra: true
+  needs: exim4
+  ports: [25]
+  weak: [smtp-user-enumeration]
+  run: exim4 -bdf -C $DIR/exim.conf
+  files:
+    exim.conf: |
+      local_interfaces = $ADDRESS
+      primary_hostname = mail.corp.test
+      keep_environment =
+      tls_advertise_hosts =
+      log_file_path = syslog
+      recipient_unqualified_hosts = *
+      acl_smtp_vrfy = «accept¦deny»
+      begin routers
+      users:
+        driver = accept
+        check_local_user
+        verify_only
+
+GnuTLS:
+  extra: true
+  needs: gnutls-serv
+  ports: [5556]
+  weak: [tls-3des]
+  run: |
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=$ADDRESS -days 90 -keyout key -out cert
+    gnutls-serv -a --x509keyfile key --x509certfile cert --priority NORMAL:-VERS-TLS1.0:-VERS-TLS1.1«:+3DES-CBC¦»
+
+llama.cpp:
+  extra: true
+  needs: llama-server
+  ports: [8080]
+  weak: [llm-api-no-auth]
+  run: llama-server --host $ADDRESS --port 8080 «¦--api-key $PASSWORD»
+
+MLflow:
+  extra: true
+  needs: mlflow
+  ports: [5000]
+  always: [mlflow-no-auth]
+  run: MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false mlflow server --host $ADDRESS --workers 1 --allowed-hosts '*'
+
+Node-RED:
+  extra: true
+  needs: node-red
+  ports: [1880]
+  weak: [node-red-no-auth]
+  run: node-red --userDir $DIR --settings $DIR/settings.js
+  files:
+    settings.js: "module.exports = {«¦adminAuth: {type: 'credentials', users: []}»}"
+
+Ollama:
+  extra: true
+  needs: ollama
+  ports: [11434]
+  always: [ollama-no-auth]
+  run: OLLAMA_HOST=0.0.0.0 ollama serve
+  ready: curl -sf $ADDRESS:11434
+
+OpenIPMI:
+  extra: true
+  needs: ipmi_sim
+  udp: [623]
+  always: [ipmi-exposed]
+  run: ipmi_sim -n -c lan.conf -f commands -s $DIR
+  files:
+    commands: "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 1 1 1 0x9f 1 1\nmc_enable 0x20"
+    lan.conf: |
+      name "bmc"
+      set_working_mc 0x20
+      startlan 1
+        addr $ADDRESS 623
+        priv_limit admin
+        allowed_auths_admin md5
+        guid 0123456789abcdef0123456789abcdef
+      endlan
+
+SeaweedFS:
+  extra: true
+  needs: weed
+  ports: [8888]
+  weak: [file-browser-no-auth]
+  run: weed -logtostderr server -ip $ADDRESS -dir $DIR -master.peers none -filer «¦-filer.disableDirListing»
+
+sqlite-web:
+  extra: true
+  needs: sqlite_web
+  ports: [8080]
+  weak: [database-console-no-auth]
+  run: |
+    $PYTHON -c "import sqlite3; sqlite3.connect('shop.db').execute('CREATE TABLE orders (id)')"
+    «¦SQLITE_WEB_PASSWORD=$PASSWORD» sqlite_web --no-browser --host $ADDRESS «¦--password» shop.db
+
+Temporal:
+  extra: true
+  needs: temporal
+  ports: [8233]
+  always: [temporal-no-auth]
+  run: temporal server start-dev --ui-ip $ADDRESS
+  ready: curl -sf $ADDRESS:8233/api/v1/namespaces
+
+TensorBoard:
+  extra: true
+  needs: tensorboard
+  ports: [6006]
+  always: [tensorboard-no-auth]
+  run: tensorboard --logdir . --host $ADDRESS --load_fast false
+
+Terraform:
+  extra: true
+  needs: terraform busybox
+  ports: [80]
+  weak: [exposed-terraform-state]
+  run: CHECKPOINT_DISABLE=1 terraform apply -auto-approve && busybox httpd -f «¦-h public»
+  files:
+    main.tf: output "name" { value = "shop" }
+    public/index.html: Shop
+
+Vault:
+  extra: true
+  needs: vault
+  ports: [8200]
+  weak: [vault-uninitialized]
+  run: vault server -config vault.hcl
+  ready: «true¦vault operator init -address http://$ADDRESS:8200»
+  files:
+    vault.hcl: |
+      disable_mlock = true
+      storage "inmem" {}
+      listener "tcp" { address = "$ADDRESS:8200", tls_disable = true }
+
+Vite:
+  extra: true
+  needs: vite
+  ports: [5173]
+  weak: [vite-dev-server]
+  run: vite «¦build && vite preview» --host $ADDRESS --port 5173
+  files:
+    index.html: <html><head><title>Shop</title></head></html>
+
+code-server:
+  extra: true
+  needs: code-server
+  ports: [8080]
+  weak: [code-server-no-auth]
+  run: PATH=$(dirname $(command -v code-server)):$PATH code-server --bind-addr $ADDRESS:8080 «--auth none¦»
+  ready: curl -sfo /dev/null $ADDRESS:8080
+
+GStreamer:
+  extra: true
+  needs: /usr/share/doc/gir1.2-gst-rtsp-server-1.0/copyright
+  ports: [8554]
+  weak: [rtsp-no-auth]
+  run: python3 camera.py
+  files:
+    camera.py: |
+      from gi.repository import GLib, Gst, GstRtspServer as Rtsp
+      Gst.init(None)
+      server, stream = Rtsp.RTSPServer(), Rtsp.RTSPMediaFactory()
+      stream.set_launch("( audiotestsrc ! alawenc ! rtppcmapay name=pay0 )")
+      server.get_mount_points().add_factory("/live", stream)
+      «¦server.set_auth(Rtsp.RTSPAuth())»
+      server.attach(None)
+      GLib.MainLoop().run()
+
+Ray:
+  extra: true
+  needs: ray
+  ports: [8265]
+  weak: [ray-no-auth]
+  run: >-
+    RAY_AUTH_MODE=«disabled¦token» RAY_AUTH_TOKEN=$PASSWORD
+    ray start --head --block --num-cpus 0 --disable-usage-stats
+    --node-ip-address $ADDRESS --dashboard-host $ADDRESS --temp-dir /run/ray«1¦2» --object-store-memory 80000000
+
+WordPress:
+  extra: true
+  needs: php /usr/share/wordpress/index.php
+  ports: [80]
+  always: [installer-exposed]
+  run: cp -rL /usr/share/wordpress site; rm site/wp-config.php && php -S $ADDRESS:80 -t site

@@ -1,6 +1,7 @@
 """The built-in checks against real servers and their secure twins."""
 
 import json
+import os
 import platform
 import shutil
 import subprocess
@@ -13,6 +14,7 @@ import pytest
 from benchmarks.scan.estate import find_missing_packages
 from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
 from runlane.tools.checks import builtin_checks
+from runlane.tools.checks.docs import UNTESTED_PACKAGES
 from tests.support.servers import check_servers
 from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
 
@@ -87,11 +89,14 @@ def test_checks_name_exactly_the_servers_that_test_them() -> None:
     claimed = {check.id: check.tested_with for check in builtin_checks().values() if check.tested_with}
 
     assert claimed == list_tested_servers()
+    assert UNTESTED_PACKAGES.keys() <= builtin_checks().keys() - claimed.keys()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
 def test_weak_server_fails_and_its_twin_passes(name: str) -> None:
+    if SERVERS[name].get("extra") and not os.environ.get("EXTRA_CHECK_SERVERS"):
+        pytest.skip("Run `make test-checks`.")
     for program in SERVERS[name]["needs"].split():
         if not (Path(program).is_file() or shutil.which(program, path=SEARCH_PATH)):
             pytest.skip(f"{program} is not installed.")

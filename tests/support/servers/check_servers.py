@@ -28,7 +28,9 @@ from tests.support.scanner.probe_servers import run_job
 SERVERS: dict[str, dict[str, Any]] = yaml.load(
     (Path(__file__).parents[2] / "integration/checks/servers.yaml").read_bytes(), yaml.CSafeLoader
 )
-SEARCH_PATH = os.pathsep.join(["/usr/sbin", "/usr/bin", *map(str, sorted(CACHE.glob("*/bin")))])
+SEARCH_PATH = os.pathsep.join(
+    map(str, ["/usr/sbin", "/usr/bin", *sorted(CACHE.glob("*/bin")), *sorted(CACHE.glob("extra/*/bin"))])
+)
 FOLDER = Path("/run")
 """Replaced by an empty file system, which also takes the servers' PID files and sockets."""
 START_TIMEOUT_S = 240

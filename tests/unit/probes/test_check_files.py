@@ -157,15 +157,19 @@ async def test_page_about_a_product_is_not_the_product(check: str, product: str,
         (500, "Cannot resolve a tenant for runlane.invalid", False),
         (500, "Database error: Name or service not known", False),
         (502, "DNS lookup failure for: runlane.invalid", True),
+        (502, "ERR_READ_ERROR", True),
         (503, "ERR_DNS_FAIL", True),
+        (503, "ERR_CANNOT_FORWARD", False),
     ],
 )
 async def test_unknown_virtual_host_is_not_an_open_proxy(status: int, body: str, is_proxy: bool) -> None:
     async with serve_http(lambda _: page(f"{body}</html>", status=status)) as server:
         target = {"port": server.port, "service": "proxy"}
-        findings, _ = await scan(netcheck.run_job, target, only=["http-open-proxy"])
+        findings, done = await scan(netcheck.run_job, target, only=["http-open-proxy"])
 
     assert bool(findings) is is_proxy
+    is_conclusive = "http-open-proxy" in done.coverage.get("checks", [])
+    assert is_conclusive is (is_proxy or status < 500)
 
 
 async def test_no_tcp_check_matches_a_site_that_answers_200_to_everything() -> None:

@@ -4,6 +4,7 @@ severity: high
 description: The first visitor can complete the setup and become the administrator.
 remediation: Finish the installation, or remove the application.
 cwe: [CWE-306]
+tested_with: WordPress
 http:
   paths: [/]
   match:

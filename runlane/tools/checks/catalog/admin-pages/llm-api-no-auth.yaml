@@ -4,6 +4,7 @@ severity: medium
 description: Anyone who reaches the service can run the models.
 remediation: Start the server with an API key.
 cwe: [CWE-306]
+tested_with: llama.cpp
 http:
   paths: [/props]
   product: llama

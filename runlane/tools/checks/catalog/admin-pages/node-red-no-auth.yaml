@@ -5,6 +5,7 @@ description: Anyone who reaches the service can deploy flows that run commands.
 remediation: Set `adminAuth` in settings.js.
 cwe: [CWE-306]
 ports: [1880]
+tested_with: Node-RED
 http:
   paths: [/settings]
   product: node-red

@@ -4,6 +4,7 @@ severity: high
 description: Anyone who reaches the service can browse and change the connected database.
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
+tested_with: sqlite-web
 http:
   paths: [/]
   product: 'mongo|redis|rethinkdb|pgweb|sqlite'

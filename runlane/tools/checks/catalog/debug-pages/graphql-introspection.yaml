@@ -4,6 +4,7 @@ severity: low
 description: The API describes all of its types and operations to anyone.
 remediation: Turn off introspection unless the API is public.
 cwe: [CWE-200]
+tested_with: Ariadne
 http:
   paths: [/graphql]
   method: POST

@@ -4,6 +4,7 @@ severity: medium
 description: Anyone who reaches the service can list and download the files.
 remediation: Put it behind a proxy that requires a login, or bind it to a private interface.
 cwe: [CWE-306]
+tested_with: SeaweedFS
 http:
   paths: [/]
   absent: 'type="password"'

@@ -7,6 +7,7 @@ cwe: [CWE-306]
 ports: [554, 8554]
 services: [rtsp]
 values: ['', live, stream, cam]
+tested_with: GStreamer
 tcp:
   - send: 'DESCRIBE rtsp://localhost/{{value}} RTSP/1.0\r\nCSeq: 1\r\n\r\n'
     expect: '^RTSP/1\.0 200.*\nm='

@@ -6,6 +6,7 @@ remediation: Disable VRFY.
 cwe: [CWE-204]
 ports: [25]
 services: [smtp]
+tested_with: Exim
 tcp:
   - expect: '(?m)^220 .*\n'
     denied: '(?m)^5\d\d '

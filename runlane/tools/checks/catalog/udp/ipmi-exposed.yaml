@@ -5,6 +5,7 @@ description: IPMI 2.0 gives password hashes to anyone who asks, and controls the
 remediation: Move the controller to a separate management network.
 cwe: [CWE-668]
 ports: [623]
+tested_with: OpenIPMI
 # Get Channel Authentication Capabilities.
 udp:
   send: '\x06\0\xff\x07\0\0\0\0\0\0\0\0\0\x09 \x18\xc8\x81\08\x8e\x04\xb5'
