@@ -30,7 +30,7 @@ from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.jobs import port_jobs
-from runlane.registry.jobs.nmap_subjects import select_nmap_subjects
+from runlane.registry.jobs.nmap_subjects import add_scanned_addresses, select_nmap_subjects
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
@@ -296,7 +296,7 @@ def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) 
     return bool(allowed and address) and is_internal_only(str(address), allowed)
 
 
-def _split_by_address(subject: Record) -> list[dict[str, Any]]:
+def _split_by_address(subject: Record | dict[str, Any]) -> list[dict[str, Any]]:
     """Return one copy of an asset's row per IP address, or a single copy if it has no known address."""
     known = dict.fromkeys(subject["addresses"])
     addresses = [a for version in (4, 6) for a in [a for a in known if a.version == version][:MAX_ADDRESSES]]
@@ -309,7 +309,9 @@ def _split_by_address(subject: Record) -> list[dict[str, Any]]:
 async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Record]:
     subjects: Sequence[Record | dict[str, Any]] = rows
     if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
-        scans = [subject for row in rows for subject in _split_by_address(row)]
+        if step["tool_id"] == "nmapprobe":
+            subjects = await add_scanned_addresses(conn, step, rows)
+        scans = [subject for row in subjects for subject in _split_by_address(row)]
         if _shares_addresses(step):
             scans = await port_jobs.share_addresses(conn, step, scans)
         subjects = port_jobs.split_ports(scans, step["config"]) if step["tool_id"] == "portprobe" else scans

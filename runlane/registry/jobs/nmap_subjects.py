@@ -17,6 +17,22 @@ WHERE workspace_id = $1 AND asset_id = ANY ($2::uuid[]) AND protocol = 'tcp' AND
 GROUP BY asset_id, ROLLUP (ports.address)
 """
 
+# Older addresses do not count, because an alias may since have moved.
+_SCANNED_ADDRESSES: Final = """
+SELECT asset_id, array_agg(DISTINCT address) AS addresses FROM ports
+WHERE workspace_id = $1 AND asset_id = ANY ($3::uuid[]) AND closed_at IS NULL
+  AND last_seen >= (SELECT created_at FROM job_histories WHERE workspace_id = $1 AND id = $2)
+GROUP BY asset_id
+"""
+
+
+async def add_scanned_addresses(conn: Connection, step: Record, assets: Sequence[Record]) -> _Subjects:
+    """Give assets without an address, such as CNAMEs, those at which the run has found open ports."""
+    asset_ids = [each["asset_id"] for each in assets if not each["addresses"]]
+    rows = await conn.fetch(_SCANNED_ADDRESSES, step["workspace_id"], step["run_id"], asset_ids)
+    scanned = {row["asset_id"]: row["addresses"] for row in rows}
+    return [dict(each, addresses=scanned.get(each["asset_id"], each["addresses"])) for each in assets]
+
 
 async def select_nmap_subjects(
     conn: Connection, workspace_id: UUID, tool_id: str, subjects: _Subjects

@@ -89,7 +89,7 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     await run_lanes(api)
     await expect(page.locator(".badges")).to_contain_text("Completed")
     await expect(page.locator("#step-urls")).to_contain_text("4 of 4 jobs finished, 1 failed")
-    await expect(page.locator("#content .notice")).to_contain_text("25 of 25 jobs finished")
+    await expect(page.locator("#content .notice")).to_contain_text("21 of 21 jobs finished")
     await expect(page.locator("#unread")).not_to_be_empty()
     assert await page.evaluate("window.isSamePage")
 

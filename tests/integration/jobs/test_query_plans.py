@@ -250,7 +250,7 @@ async def test_pending_triggers_and_unprepared_targets_are_found_by_index(
 
     called = await plan(pool, triggers._CREATE_COMMANDS)
     unprepared = await plan(pool, f"SELECT {admission.is_unprepared_sql('$1::uuid')}", many_finished)
-    claimed_jobs = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000)
+    claimed_jobs = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000, admission.CHUNK_ASSETS)
 
     assert "pending_triggers_by_definition" in called
     assert "Seq Scan on pending_triggers" not in called
