@@ -139,8 +139,8 @@ async def start_session(request: Request, link: str, next_path: str) -> Response
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     previous = await cookies.load_session(request)
     link_token = link.rpartition("token=")[2]
-    async with resources.system_pool.acquire() as conn:
-        workspace_id = await sessions.find_link_workspace(conn, link_token, resources.pepper)
+    async with resources.system_pool.acquire() as lookup:
+        workspace_id = await sessions.find_link_workspace(lookup, link_token, resources.pepper)
     async with resources.system_connection(workspace_id) as conn, conn.transaction():
         redeemed = await sessions.redeem_link(conn, workspace_id, link_token, resources.pepper)
         token = await sessions.open_session(conn, redeemed, lifetime, resources.pepper)
