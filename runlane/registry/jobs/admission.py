@@ -186,7 +186,10 @@ LIMIT $4""",
     FanOut.ASSETS: f"""
 SELECT a.id AS subject_id, a.target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec,
-       a.addresses
+       a.addresses,
+       -- An alias that this run has not seen may since have moved.
+       CASE WHEN a.last_seen >= (SELECT created_at FROM job_histories WHERE id = $1)
+            THEN lower(rtrim(a.records -> 'CNAME' ->> 0, '.')) END AS cname
 {_ASSETS}
 WHERE r.run_id = $1 AND a.created_at <= $2 AND a.id > $3
 ORDER BY a.id
@@ -277,7 +280,7 @@ async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record],
         subjects += page
         if len(page) < CHUNK_SIZE or not _shares_addresses(step):
             return subjects, len(page) < CHUNK_SIZE
-        addresses = {row["spec"]["address"] or row["subject_id"] for row in subjects}
+        addresses = {row["spec"]["address"] or row["cname"] or row["subject_id"] for row in subjects}
         if len(addresses) >= CHUNK_SIZE or len(subjects) >= port_jobs.MAX_SHARING_ASSETS:
             return subjects, False
 

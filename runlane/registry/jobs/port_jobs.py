@@ -21,6 +21,7 @@ MAX_SHARING_TARGETS: Final = 250
 """Targets per job. Its merge takes an advisory lock on each, and PostgreSQL's lock table is small."""
 _MAX_BATCHED_TARGETS: Final = 10
 """A job with more targets gets a batch of its own, because a batch is merged in one transaction."""
+_MAX_ALIAS_LINKS: Final = 8
 
 # A job obeys only its own target's policies, and an excluded name must neither block nor receive a scan.
 _RESTRICTIONS: Final = f"""
@@ -38,12 +39,14 @@ ORDER BY j.position
 
 async def share_addresses(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
     """Combine the subjects that have the same address, internal network and policies."""
+    subjects = _follow_aliases(subjects)
     columns = ([each[name] for each in subjects] for name in ("asset_id", "target_id", "network_id", "spec"))
     restrictions = await conn.fetch(_RESTRICTIONS, step["workspace_id"], step["run_id"], *columns)
     jobs: list[Subject] = []
     latest: dict[object, Subject] = {}
     for subject, (restriction,) in zip(subjects, restrictions, strict=True):
-        key = (subject["spec"]["address"] or subject["asset_id"], subject["network_id"], restriction)
+        destination = subject["spec"]["address"] or subject["cname"] or subject["asset_id"]
+        key = (destination, subject["network_id"], restriction)
         job = latest.get(key)
         if job is None or len(job["targets"]) == MAX_SHARING_TARGETS:
             latest[key] = subject | {"targets": {subject["target_id"]}}
@@ -53,6 +56,24 @@ async def share_addresses(conn: Connection, step: Record, subjects: Sequence[Sub
             job["targets"].add(subject["target_id"])
             job["isolated"] = len(job["targets"]) > _MAX_BATCHED_TARGETS
     return jobs
+
+
+def _follow_aliases(subjects: Sequence[Subject]) -> list[Subject]:
+    """Give each alias its canonical name in `cname`, and that name's address if it has exactly one.
+
+    With several, the jobs of an alias would close each other's ports, because it stores no addresses.
+    """
+    by_name = {(each["network_id"], each["spec"]["host"]): each for each in subjects}
+
+    def follow(alias: Subject) -> Subject:
+        canonical = alias
+        for _ in range(_MAX_ALIAS_LINKS):
+            canonical = by_name.get((alias["network_id"], canonical["cname"]), canonical)
+        address = canonical["spec"]["address"] if len(canonical["addresses"]) == 1 else None
+        name = canonical["cname"] or canonical["spec"]["host"]
+        return alias | {"cname": name, "spec": alias["spec"] | {"address": address}}
+
+    return [follow(each) if each["cname"] and not each["addresses"] else each for each in subjects]
 
 
 def split_ports(subjects: list[Subject], config: Mapping[str, object]) -> list[Subject]:

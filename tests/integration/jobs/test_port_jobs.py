@@ -77,6 +77,36 @@ async def test_names_of_one_address_share_its_scan(
     assert await merge_harness.rows(SERVICES) == []
 
 
+@pytest.mark.parametrize(("last_seen", "sharing"), [("tomorrow", [3, 2, 1]), ("yesterday", [1] * 6)])
+async def test_aliases_seen_in_the_run_share_the_scan_of_their_canonical_name(
+    merge_harness: MergeHarness, last_seen: str, sharing: list[int]
+) -> None:
+    aliases = {
+        "a": "app.lab.test.",
+        "b": "A.lab.test",
+        "c": "cdn.test.",
+        "d": "cdn.test.",
+        "e": "e.lab.test.",
+    }
+    for label, name in aliases.items():
+        await merge_harness.pool.execute(
+            "UPDATE assets SET addresses = '{}', records = $2, last_seen = $3::text::date WHERE id = $1",
+            await merge_harness.add_asset(f"{label}.lab.test", ADDRESS),
+            {"CNAME": [name]},
+            last_seen,
+        )
+
+    await start(merge_harness)
+
+    jobs = await merge_harness.rows(
+        "SELECT * FROM jobs WHERE workspace_id = $1 AND spec ->> 'host' <> 'lab.test' ORDER BY id"
+    )
+    assert [1 + len(job["spec"].get("shared_with", ())) for job in jobs] == sharing
+    for job in jobs:
+        await finish(merge_harness, job, WEB, asset_id=job["asset_id"])
+    assert len(await merge_harness.rows(SERVICES)) == 6
+
+
 async def test_certificate_and_its_names_reach_only_the_hosts_that_they_belong_to(
     merge_harness: MergeHarness,
 ) -> None:
