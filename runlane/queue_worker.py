@@ -32,7 +32,9 @@ def build_functions(settings: Settings) -> WorkerFunctions:
     """Return the functions, such as database writes, that the queue worker runs on behalf of handlers."""
     functions = WorkerFunctions()
     client_functions.register(functions)
-    policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
+    policy = EgressPolicy.from_settings(
+        settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
+    )
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
     return functions
 

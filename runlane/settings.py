@@ -31,7 +31,14 @@ from pydantic_settings import (
 )
 
 from runlane.core import names
-from runlane.core.config import FINALIZE_JOBS, FINALIZE_WAIT_S, DispatchLimits, StorageConfig, TemporalConfig
+from runlane.core.config import (
+    FINALIZE_JOBS,
+    FINALIZE_WAIT_S,
+    DispatchLimits,
+    PublicEndpoints,
+    StorageConfig,
+    TemporalConfig,
+)
 from runlane.core.errors import Invalid
 from runlane.core.setting_types import (
     BucketName,
@@ -130,7 +137,9 @@ class Settings(BaseSettings):
     )
     s3_endpoint: HttpOrigin = Field("", description="S3 URL that the server processes use.")
     s3_public_url: HttpOrigin = Field(
-        "", description="S3 URL that scan workers use. Defaults to the S3 endpoint."
+        "",
+        description="S3 URL that scan workers use. Defaults to the S3 endpoint. On a scan worker, it "
+        "overrides the API's value.",
     )
     s3_access_key: SecretStr = Field(
         SecretStr(""),
@@ -173,7 +182,12 @@ class Settings(BaseSettings):
     gateway_public_address: GrpcAddress = Field(
         "",
         description="Gateway address that scan workers connect to: host:port, or https://host:port behind "
-        "TLS. Defaults to the listen address.",
+        "TLS. Defaults to the listen address. On a scan worker, it overrides the API's value.",
+    )
+    public_ca_file: CaFile = Field(
+        "",
+        description="PEM file of the authority behind the public addresses, which worker invitations carry. "
+        "Defaults to the CA file.",
     )
     gateway_host: str = Field("127.0.0.1", description="Address that the gateway listens on.")
     gateway_port: int = Field(7243, ge=1, le=65535, description="Port that the gateway listens on.")
@@ -218,8 +232,8 @@ class Settings(BaseSettings):
     public_url: str = Field(
         "",
         pattern=r"^(https?://[^/?#\s]+/?)?$",
-        description="URL at which browsers reach the API, without a path. Must use HTTPS unless it is on "
-        "loopback. Defaults to the API URL.",
+        description="URL at which browsers and invited scan workers reach the API, without a path. Must use "
+        "HTTPS unless it is on loopback. Defaults to the API URL.",
     )
     session_idle_minutes: int = Field(
         60, ge=5, le=43_200, description="Minutes of inactivity after which a console session ends."
@@ -253,6 +267,10 @@ class Settings(BaseSettings):
     )
 
     # Scan workers
+    worker_invitation: SecretStr = Field(
+        SecretStr(""),
+        description="Token from `runlane worker invite`. It replaces the API URL and the enrollment key.",
+    )
     worker_enrollment_key: SecretStr = Field(
         SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
     )
@@ -337,6 +355,11 @@ class Settings(BaseSettings):
         "",
         description="Non-public networks for integrations and advisory URLs, also over plain HTTP. CIDR "
         "ranges separated by commas or spaces.",
+    )
+    outbound_proxy_hosts: str = Field(
+        "",
+        description="Comma-separated domains, with their subdomains, that integrations and downloads pass to "
+        "HTTPS_PROXY by name. Their addresses are not checked, so list only domains that you trust.",
     )
     outbound_ca_file: CaFile = Field(
         "", description="File of additional CA certificates that integrations trust."
@@ -615,6 +638,11 @@ class Settings(BaseSettings):
     def gateway_address(self) -> str:
         """The address of the Temporal proxy (gateway) that scan workers connect to."""
         return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
+
+    @property
+    def public_endpoints(self) -> PublicEndpoints:
+        uploads, ca_file = self.s3_public_url or self.s3_endpoint, self.public_ca_file or self.ca_file
+        return PublicEndpoints(self.browser_url, self.gateway_address, uploads, ca_file)
 
     @property
     def engine_url(self) -> str:

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 
 from temporalio.client import Client
 from temporalio.converter import DataConverter
-from temporalio.service import TLSConfig
+from temporalio.service import HttpConnectProxyConfig, TLSConfig
 
 from runlane.core import tracing
 from runlane.core.config import TemporalConfig
+from runlane.core.proxies import Proxy
 from runlane_sdk.tls import root_certificates
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ async def connect(
     data_converter: DataConverter = DataConverter.default,
     identity: str | None = None,
     rpc_metadata: Mapping[str, str] | None = None,
+    proxy: Proxy | None = None,
 ) -> Client:
     """Create a Temporal client.
 
@@ -48,6 +50,7 @@ async def connect(
         interceptors=tracing.temporal_interceptors(),
         identity=identity,
         rpc_metadata=rpc_metadata or {},
+        http_connect_proxy_config=HttpConnectProxyConfig(proxy.address, proxy.credentials) if proxy else None,
     )
 
 
@@ -58,6 +61,7 @@ def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]
     """
     from grpc import aio, ssl_channel_credentials  # Most processes do not need this large library.
 
+    options = [*options, ("grpc.enable_http_proxy", 0)]  # Like the SDK, ignore proxies in the environment.
     if not config.uses_tls:
         return aio.insecure_channel(config.target, options)
     credentials = ssl_channel_credentials(

@@ -201,7 +201,9 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
     """
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
-    policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
+    policy = EgressPolicy.from_settings(
+        settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
+    )
     async with open_client(policy, settings.outbound_ca_file) as http:
         outbound = SenderResources(
             http, build_transports(policy), Keyring.from_passphrases(settings.secret_key_texts)

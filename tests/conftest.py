@@ -72,6 +72,12 @@ def pytest_configure() -> None:
     os.environ.setdefault("GOGC", "400")
     # Otherwise every Python subprocess reads the metadata of all development packages to look for plugins.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
+    # A developer's proxy is needed for installing servers, but cannot reach those that the tests start.
+    for name in ("https_proxy", "no_proxy"):
+        if name in os.environ:
+            os.environ[name.upper()] = os.environ.pop(name)
+    if os.environ.get("HTTPS_PROXY"):
+        os.environ["NO_PROXY"] = f"test,example.com,{os.environ.get('NO_PROXY', '')}"
 
 
 @pytest.hookimpl(trylast=True)

@@ -48,7 +48,7 @@ from runlane.registry.fleet.service import DispatchContext, Worker
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
 from runlane.storage import UPLOAD_EXPIRY, is_object_key, object_key
-from runlane.workspaces.api_keys import Principal, Scope, lock_caller
+from runlane.workspaces.api_keys import Principal, Scope, expire_if_single_use, lock_caller
 
 HEARTBEAT_S: Final = 5.0
 """Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""
@@ -78,6 +78,7 @@ async def join(request: Request) -> Response:
             return _build_join_response(request, await _rejoin(request, conn, caller, body.process), None)
         async with conn.transaction():
             await lock_caller(conn, caller)
+            await expire_if_single_use(conn, caller)
             if caller.workspace_id is not None:
                 maximum = resources.settings.max_workers_per_workspace
                 await fleet_service.reserve_enrollment(conn, caller.workspace_id, maximum)

@@ -5,12 +5,13 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import Paging, ReadWorkers, ScopedWriteWorkers
+from api.dependencies import AppResources, Paging, ReadWorkers, ScopedWriteWorkers, WriteWorkers
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
-from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerRotation
+from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerInvitation, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
+from runlane.registry.fleet import invitations
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.credentials import request_rotation
 from runlane.registry.runs import queries
@@ -26,6 +27,18 @@ async def list_workers(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
     """List the scan workers that belong to the workspace, sorted by `joined_at` or `name`."""
     page = await queries.list_workers(access.conn, access.workspace_id, query.page)
     return PageOf[Worker].model_validate(page, from_attributes=True)
+
+
+@router.post("/worker-invitations", status_code=201, responses=_ERRORS)
+async def invite_worker(
+    access: WriteWorkers, resources: AppResources, body: invitations.NewWorkerInvitation
+) -> WorkerInvitation:
+    """Create the command that enrolls one scan worker. The worker is revoked together with the caller."""
+    endpoints = resources.settings.public_endpoints
+    invitation = await invitations.invite_worker(
+        access.conn, access.workspace_id, body, endpoints, resources.pepper, access.principal
+    )
+    return WorkerInvitation.model_validate(invitation)
 
 
 @router.get("/workers/{worker_id}", responses=problems(NotFound))

@@ -54,3 +54,13 @@ class WorkerRotation(ResponseModel):
 
     worker_id: UUID
     rotation_requested_at: datetime
+
+
+class WorkerInvitation(ResponseModel):
+    """An invitation for one scan worker. It cannot be shown again."""
+
+    key_id: UUID = Field(description="The invitation's API key. Revoke it to withdraw the invitation.")
+    token: str = Field(description="Holds the API's address, the authority to trust and the key.")
+    command: str = Field(description="The line to run on the scan host.")
+    expires_at: datetime
+    warnings: list[str] = Field(description="Server settings that do not suit a worker on another host.")

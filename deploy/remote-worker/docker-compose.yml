@@ -1,18 +1,19 @@
-# A scan worker on another host. It opens no ports and connects only to the three TLS ports of server.yml.
+# A scan worker on another host. It opens no ports and connects only to the server's HTTPS port.
 # See docs/operations/remote-workers.md.
 
 services:
   worker-scan:
-    image: runlane-scanner:${RUNLANE_TAG:-0.1.0}
+    image: runlane-scanner:${RUNLANE_TAG:-dev}
     build:
       context: ../..
       target: scanner
     command: [worker, scan]
+    env_file: [worker.env]
     environment:
-      RUNLANE_API_URL: https://${SERVER_NAME:?Set SERVER_NAME to the name of the server}:8443
-      RUNLANE_WORKER_NAME: ${RUNLANE_WORKER_NAME:?Set RUNLANE_WORKER_NAME to a unique name}
-      RUNLANE_CA_FILE: /run/secrets/ca.pem
-    secrets: [runlane_worker_enrollment_key, ca.pem]
+      # Needed for the first start. The volume remembers it.
+      RUNLANE_WORKER_INVITATION: ${RUNLANE_WORKER_INVITATION:-}
+      HTTPS_PROXY: ${HTTPS_PROXY:-}
+      NO_PROXY: ${NO_PROXY:-}
     volumes: ["scan-state:/var/lib/runlane"]
     init: true
     read_only: true
@@ -22,14 +23,11 @@ services:
     # Chromium has no limits of its own.
     mem_limit: 4g
     pids_limit: 2048
+    logging:
+      driver: json-file
+      options: {max-size: 10m, max-file: "5"}
     restart: unless-stopped
     stop_grace_period: 40s
 
 volumes:
   scan-state: {}
-
-secrets:
-  runlane_worker_enrollment_key:
-    file: ../secrets/runlane_worker_enrollment_key
-  ca.pem:
-    file: ../secrets/ca.pem

@@ -13,6 +13,7 @@ from typing import Final
 
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.core.errors import Unavailable
+from runlane.core.proxies import find_proxy
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, variable
 
 CHECK_TIMEOUT_S: Final = 3.0
@@ -244,8 +245,11 @@ async def _check_api(settings: Settings) -> str | None:
 
     from runlane_sdk.tls import ssl_context
 
+    proxy = find_proxy(settings.api_url)
     try:
-        async with httpx2.AsyncClient(trust_env=False, verify=ssl_context() or True) as http:
+        async with httpx2.AsyncClient(
+            proxy=proxy.url if proxy else None, trust_env=False, verify=ssl_context() or True
+        ) as http:
             await http.get(f"{settings.api_url.rstrip('/')}/healthz")
     except httpx2.HTTPError as error:
         return _describe_certificate_error(error)

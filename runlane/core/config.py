@@ -26,6 +26,16 @@ class StorageConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class PublicEndpoints:
+    """The addresses that scan workers connect to, and the file of the authority that certifies them."""
+
+    api: str
+    gateway: str
+    uploads: str
+    ca_file: str
+
+
+@dataclass(frozen=True, slots=True)
 class TemporalConfig:
     """The address and credentials for connecting to Temporal, directly or through Runlane's gateway."""
 
@@ -43,7 +53,9 @@ class TemporalConfig:
     @property
     def target(self) -> str:
         """The Temporal server's address as host:port."""
-        return self.address.removeprefix(_TLS_SCHEME)
+        target = self.address.removeprefix(_TLS_SCHEME)
+        has_port = target.rpartition(":")[2].isdigit()
+        return target if has_port or not self.uses_tls else f"{target}:443"
 
     @property
     def uses_tls(self) -> bool:

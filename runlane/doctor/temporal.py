@@ -1,6 +1,7 @@
 """Checks of Temporal's configuration, the maintenance schedules and the scan workers' proxy to Temporal."""
 
 import asyncio
+import re
 import secrets
 from collections.abc import Mapping
 from datetime import timedelta
@@ -53,6 +54,7 @@ MAX_FAIR_POSITION: Final = 4
 MAX_CHECKED_RUNS: Final = 500
 MAX_LISTED_RUNS: Final = 3
 
+_CERTIFICATE_ERROR: Final = re.compile(r"(CERTIFICATE_VERIFY_FAILED|Hostname Verification|Peer name)[^;()]*")
 _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"
 """Temporal serves this method to anyone, whereas the gateway requires a token."""
 
@@ -252,21 +254,30 @@ async def check_gateway(settings: Settings) -> list[CheckResult]:
     give them unrestricted access to Temporal.
     """
     address = settings.gateway_address
-    code = await _call_without_token(address)
+    code, reason = await _call_without_token(address)
     if code is StatusCode.UNAUTHENTICATED:
         return [CheckResult("gateway", CheckLevel.OK, f"{address} requires authentication.")]
     if code is StatusCode.OK:
         detail = f"{address} gives scan workers unrestricted access to Temporal. Use the gateway's address."
         return [CheckResult("gateway", CheckLevel.FAIL, detail)]
-    detail = f"{address} returned {code.name}, so scan workers cannot get jobs. Run `runlane gateway`."
+    if problem := _CERTIFICATE_ERROR.search(reason):
+        detail = (
+            f"The certificate of {address} is not trusted ({problem[0]}). Check its host names and expiry, "
+            "and set RUNLANE_CA_FILE if it is from a private authority."
+        )
+        return [CheckResult("gateway", CheckLevel.FAIL, detail)]
+    detail = (
+        f"{address} returned {code.name} ({reason}), so scan workers cannot get jobs. "
+        "Run `runlane gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
+    )
     return [CheckResult("gateway", CheckLevel.WARN, detail)]
 
 
-async def _call_without_token(address: str) -> StatusCode:
+async def _call_without_token(address: str) -> tuple[StatusCode, str]:
     async with temporal.open_channel(TemporalConfig(address)) as channel:
         call: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_PROBE_METHOD)
         try:
             await call(b"", timeout=CHECK_TIMEOUT_S)
         except aio.AioRpcError as error:
-            return error.code()
-        return StatusCode.OK
+            return error.code(), error.details() or ""
+        return StatusCode.OK, ""

@@ -10,6 +10,7 @@ import httpx2
 import orjson
 from sqlalchemy import func, update
 
+from runlane.core.proxies import find_proxy
 from runlane.db import query
 from runlane.db.connection import Pool
 from runlane.db.tables import knowledge_settings as settings
@@ -63,9 +64,15 @@ async def complete(model: ModelConfig, question: Question) -> Answer:
     headers = {"Accept-Encoding": "identity"} | (
         {"Authorization": f"Bearer {model.api_key}"} if model.api_key else {}
     )
+    proxy = find_proxy(url)
     async with (
         network_deadline(peer, model.timeout_s),
-        httpx2.AsyncClient(verify=_ssl_context(), trust_env=False, timeout=model.timeout_s) as client,
+        httpx2.AsyncClient(
+            verify=_ssl_context(),
+            proxy=proxy.url if proxy else None,
+            trust_env=False,
+            timeout=model.timeout_s,
+        ) as client,
         client.stream("POST", url, json=_build_request(model, question), headers=headers) as response,
     ):
         body = await read_body(response, peer, MAX_RESPONSE_BYTES)

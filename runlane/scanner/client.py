@@ -34,6 +34,7 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+from runlane.core.proxies import find_proxy
 from runlane.scanner.request_groups import RequestGrouper, Response
 from runlane_sdk.tls import ssl_context, system_ca_file
 
@@ -83,9 +84,13 @@ _RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
 class WorkerApi:
     """A scan worker's HTTP client for calling the API and for uploading results to object storage."""
 
-    def __init__(self, base_url: str) -> None:
+    def __init__(self, base_url: str, upload_url: str = "") -> None:
         self._url = base_url.rstrip("/") + _PREFIX
+        self._upload_url = upload_url.rstrip("/")
+        self._proxy = _find_proxy_url(base_url)
         self._http = _open_session(_TIMEOUT)
+        # Not headers of the session, because aiohttp would send those to the proxy without encryption.
+        self._headers = {"Content-Type": "application/json"}
         self._bucket = _open_session(_UPLOAD_TIMEOUT)
         self._claims, self._results = (
             RequestGrouper(partial(self._post_json, f"/{kind}"), partial(self._post_bulk, f"/bulk-{kind}"))
@@ -118,7 +123,7 @@ class WorkerApi:
         self.use_token(credential)
         joined = protocol.parse_response(protocol.JoinResponse, await self._post("/join", body))
         self.use_token(joined.token or credential)
-        self._http.headers[names.WORKER_INCARNATION_HEADER] = request.incarnation
+        self._headers[names.WORKER_INCARNATION_HEADER] = request.incarnation
         return joined
 
     async def heartbeat(self, request: protocol.HeartbeatRequest) -> protocol.HeartbeatResponse:
@@ -131,7 +136,7 @@ class WorkerApi:
         return protocol.parse_response(protocol.TokenResponse, await self._post("/credential", {})).token
 
     def use_token(self, token: str) -> None:
-        self._http.headers["Authorization"] = f"Bearer {token}"
+        self._headers["Authorization"] = f"Bearer {token}"
 
     async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
         """Ask the API to assign up to `slots` jobs of a batch to this worker.
@@ -162,7 +167,16 @@ class WorkerApi:
         slot = protocol.parse_response(protocol.UploadSlot, await self._post("/uploads", request))
         try:
             url = URL(slot.url, encoded=True)  # Normalizing it would invalidate the signature.
-            async with self._bucket.put(url, data=io.BytesIO(body), allow_redirects=False) as response:
+            headers = {"Host": url.host_port_subcomponent or ""}  # It is signed, wherever the request goes.
+            if self._upload_url:
+                url = URL(self._upload_url + url.raw_path_qs, encoded=True)
+            async with self._bucket.put(
+                url,
+                data=io.BytesIO(body),
+                headers=headers,
+                proxy=_find_proxy_url(str(url)),
+                allow_redirects=False,
+            ) as response:
                 pass
         except _TRANSPORT_ERRORS as error:
             raise Unavailable(
@@ -193,7 +207,11 @@ class WorkerApi:
         """
         try:
             async with self._http.get(
-                f"{self._url}/stream", timeout=_STREAM_TIMEOUT, allow_redirects=False
+                f"{self._url}/stream",
+                headers=self._headers,
+                proxy=self._proxy,
+                timeout=_STREAM_TIMEOUT,
+                allow_redirects=False,
             ) as response:
                 if not _is_success(response):
                     body = await asyncio.wait_for(_read_body(response), _STREAM_IDLE_TIMEOUT_S)
@@ -223,8 +241,9 @@ class WorkerApi:
 
     async def _post_json(self, path: str, data: bytes) -> Response:
         content = data if len(data) <= _MAX_UNSTREAMED_BYTES else io.BytesIO(data)
-        headers = {"Content-Type": "application/json"}
-        call = self._http.post(self._url + path, data=content, headers=headers, allow_redirects=False)
+        call = self._http.post(
+            self._url + path, data=content, headers=self._headers, proxy=self._proxy, allow_redirects=False
+        )
         try:
             async with call as response:
                 text = await _read_body(response)
@@ -276,12 +295,18 @@ def _open_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
     )
 
 
+def _find_proxy_url(url: str) -> str | None:
+    return proxy.url if (proxy := find_proxy(url)) else None
+
+
 def _is_success(response: aiohttp.ClientResponse) -> bool:
     return 200 <= response.status < 300
 
 
 def _describe(error: Exception) -> str:
     """Describe a network error without revealing the token or presigned URL that its message may quote."""
+    if isinstance(error, aiohttp.ClientHttpProxyError):
+        return f"The proxy answered HTTP {error.status}. Check its rules and HTTPS_PROXY."
     return str(error) if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
 
 

@@ -60,6 +60,8 @@ class ScanSettings:
     """API key with the scope `worker:join`; needed until the worker has a credential of its own."""
     temporal_address: str = ""
     """The gateway's host:port. If empty, the address from the join response is used."""
+    upload_url: str = ""
+    """The origin to send uploads to. If empty, the one in each presigned URL is used."""
     recog_dir: Path | None = None
     """The folder of additional product fingerprints."""
     limits: ScanLimits = field(default_factory=ScanLimits)

@@ -18,7 +18,7 @@ from runlane.core.errors import Conflict, Unavailable
 from runlane.core.files import write_private
 from runlane.scanner.client import WorkerApi
 
-_FILE: Final = "worker.json"
+CREDENTIAL_FILE: Final = "worker.json"
 
 log = structlog.get_logger(__name__)
 
@@ -32,7 +32,7 @@ class SavedCredential:
 def load_credential(folder: Path) -> SavedCredential | None:
     """Return the saved credential, or None if it is missing or malformed."""
     try:
-        raw: object = orjson.loads((folder / _FILE).read_bytes())
+        raw: object = orjson.loads((folder / CREDENTIAL_FILE).read_bytes())
     except (FileNotFoundError, orjson.JSONDecodeError):
         return None
     match raw:
@@ -45,11 +45,11 @@ def load_credential(folder: Path) -> SavedCredential | None:
 def save_credential(folder: Path, credential: SavedCredential) -> None:
     """Write the credential atomically, readable only by its owner."""
     text = orjson.dumps({"worker_id": credential.worker_id, "token": credential.token})
-    write_private(folder / _FILE, text)
+    write_private(folder / CREDENTIAL_FILE, text)
 
 
 def delete_credential(folder: Path) -> None:
-    (folder / _FILE).unlink(missing_ok=True)
+    (folder / CREDENTIAL_FILE).unlink(missing_ok=True)
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from runlane.core.errors import Conflict, Refused, Unauthenticated, Unavailable
 from runlane.protocol import JoinRequest, JoinResponse
 from runlane.scanner.client import WorkerApi, new_backoff
 from runlane.scanner.config import ScanSettings
-from runlane.scanner.credentials import SavedCredential, delete_credential, load_credential, save_credential
+from runlane.scanner.credentials import SavedCredential, load_credential, save_credential
 
 log = structlog.get_logger(__name__)
 
@@ -42,20 +42,20 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
         JoinFailed: The API rejected the worker.
     """
     backoff = new_backoff(_MAX_RETRY_DELAY)
+    credential = load_credential(settings.state_dir)
     while True:
-        credential = load_credential(settings.state_dir)
         secret = credential.token if credential is not None else settings.enrollment_key
         if not secret:
             raise JoinFailed(
-                "The worker has no saved credential. "
-                "Set RUNLANE_WORKER_ENROLLMENT_KEY to an API key with the scope worker:join."
+                "The worker has no saved credential. Run the line that `runlane worker invite` prints, or "
+                "set RUNLANE_WORKER_ENROLLMENT_KEY to an API key with the scope worker:join."
             )
         try:
             joined = await api.join(_build_request(settings, incarnation), secret)
         except Unavailable as error:
             log.warning("join_api_unavailable", api=settings.api_url, detail=error.detail)
         except Refused as error:
-            _handle_rejection(error, settings, is_enrolled=credential is not None)
+            credential = _handle_rejection(error, settings, credential)
         else:
             if joined.api_protocol > names.WORKER_PROTOCOL:
                 log.warning("worker_outdated", detail="Upgrade this worker before the next API upgrade.")
@@ -65,23 +65,28 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
         await asyncio.sleep(backoff.next().total_seconds())
 
 
-def _handle_rejection(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
+def _handle_rejection(
+    error: Refused, settings: ScanSettings, credential: SavedCredential | None
+) -> SavedCredential | None:
     """Raise `JoinFailed` if the API's refusal to register this worker is permanent.
 
-    If this function returns, the caller should try to register again.
+    Otherwise return the credential for the next attempt, or None for the enrollment key.
     """
     if isinstance(error, Conflict) and error.code == names.IDENTITY_CONFLICT_CODE:
         log.warning("join_identity_conflict", detail=error.detail)
-    elif (
+        return credential
+    if (
         isinstance(error, Unauthenticated)
         and error.code == names.WORKER_TOKEN_CODE
-        and is_enrolled
+        and credential
         and settings.enrollment_key
     ):
         log.warning("credential_unknown", detail="The API rejected the saved token. Enrolling again.")
-        delete_credential(settings.state_dir)
-    else:
-        raise JoinFailed(f"{error.detail} ({error.code})") from error
+        return None
+    detail = error.detail
+    if isinstance(error, Unauthenticated):
+        detail += " An invitation expires and works only once. Get a new one with `runlane worker invite`."
+    raise JoinFailed(f"{detail} ({error.code})") from error
 
 
 def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:

@@ -20,6 +20,7 @@ from runlane import temporal
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.config import TemporalConfig
+from runlane.core.proxies import find_proxy
 from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.protocol import AssignedQueue
 from runlane.scanner.activity import ScanActivities
@@ -72,6 +73,7 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
                 TemporalConfig(gateway.address, gateway.namespace, gateway.token.value),
                 identity=gateway.identity,
                 rpc_metadata={names.GATEWAY_INCARNATION_KEY: gateway.incarnation},
+                proxy=find_proxy(gateway.address),
             )
             client = await unless_stopped(connecting, stop)
         except StoppedDuringStartup:

@@ -61,7 +61,10 @@ async def run_scan_worker(
         fingerprints, skipped = read_fingerprints(settings.recog_dir)
         log.info("fingerprints_read", usable=sum(map(len, fingerprints.values())), skipped=skipped)
     with lock_state_folder(settings.state_dir):
-        async with WorkerApi(settings.api_url) as api, Launcher(settings.recog_dir) as launcher:
+        async with (
+            WorkerApi(settings.api_url, settings.upload_url) as api,
+            Launcher(settings.recog_dir) as launcher,
+        ):
             mode = await _prepare_container_mode(settings, engine)
             work_dir = settings.state_dir / "work"
             await asyncio.to_thread(shutil.rmtree, work_dir, ignore_errors=True)  # Left over after a crash.

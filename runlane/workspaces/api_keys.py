@@ -116,6 +116,8 @@ class NewKey:
     network_id: UUID | None = None
     issuers: Sequence[UUID] = ()
     """The result of `lock_issuer`, or empty if the operator creates the key."""
+    is_single_use: bool = False
+    """Whether the key expires when a scan worker enrolls with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +332,12 @@ async def lock_caller(conn: Connection, caller: Principal) -> None:
     if not is_current:
         detail = "Your access was withdrawn during this request. Sign in again or use another API key."
         raise Unauthenticated(detail, code="key.invalid")
+
+
+async def expire_if_single_use(conn: Connection, caller: Principal) -> None:
+    """Use up an invitation's key. Call `lock_caller` first, which then rejects a concurrent second use."""
+    statement = update(api_keys).filter_by(workspace_id=caller.workspace_id, id=caller.id, is_single_use=True)
+    await query.execute(conn, statement.values(expires_at=api_keys.c.created_at))
 
 
 async def lock_issuer(conn: Connection, caller: Principal) -> list[UUID]:

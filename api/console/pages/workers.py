@@ -9,9 +9,11 @@ from api.console.components import (
     Facts,
     Link,
     Mono,
+    Notice,
     Pager,
     Status,
     Table,
+    Text,
     View,
     id_link,
 )
@@ -25,6 +27,9 @@ from api.pauses.schemas import Pause, PauseRequest
 from api.workers import routes as rest
 from api.workers.schemas import Worker
 from runlane.db.crud import require_found
+from runlane.db.pagination import MAX_LIMIT
+from runlane.registry.fleet.invitations import NewWorkerInvitation
+from runlane.registry.targets.networks import list_networks
 from runlane.workspaces.api_keys import Scope
 
 
@@ -42,8 +47,33 @@ async def list_workers(context: Context) -> View:
         Column("Version", "version", "xs"),
         Column("Last heartbeat", "heartbeat_at", "s"),
     ]
-    empty = "No scan workers yet. Create an API key with the scope worker:join and run “runlane worker scan”."
-    return View("Workers", [Table(found.items, columns, empty=empty), Pager(found.next)])
+    empty = "No scan workers yet. Choose “Add worker”, or run “runlane worker invite”."
+    return View(
+        "Workers", [Table(found.items, columns, empty=empty), Pager(found.next)], actions=["/workers/invite"]
+    )
+
+
+@action("/workers/invite", Scope.WORKERS_WRITE, "Add worker", "primary")
+async def invite_worker(context: Context) -> Form:
+    access = context.access
+
+    async def submit(body: NewWorkerInvitation) -> View:
+        invitation = await rest.invite_worker(access, context.resources, body)
+        usage = (
+            f"Run this on a host with Runlane within {plural(body.hours, 'hour')}. It enrolls one worker and "
+            "cannot be shown again. Behind a proxy, set HTTPS_PROXY first."
+        )
+        warnings = [Notice(warning, "warn") for warning in invitation.warnings]
+        back = Notice(Link("Back to workers", "/workers"))
+        return View("Worker invited", [*warnings, Notice(usage), Text("Command", invitation.command), back])
+
+    fields = [Field("name"), Field("hours")]
+    if context.can(Scope.TARGETS_READ):
+        networks = await list_networks(access.conn, access.workspace_id, PageQuery(limit=MAX_LIMIT).page)
+        if choices := {network.name: network.name for network in networks.items}:
+            fields.insert(1, Field("network", choices=choices))
+    text = "You get one command to run on the scan host, which needs only outbound HTTPS to this server."
+    return Form(text, submit, model=NewWorkerInvitation, fields=fields)
 
 
 @page("/workers/{worker_id:uuid}", Scope.WORKERS_READ)

@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 from uuid import UUID
 
 import typer
 
-from runlane.cli.client import PROFILE_FILE, read_profile, state_dir
+from runlane.cli.client import PROFILE_FILE, Json, read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Allow, JsonFlag, Reason
 from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
@@ -93,6 +93,30 @@ def create_key(
         f"Created key {created.key_id}. Save it now; it cannot be shown again.",
         as_json=as_json,
     )
+
+
+def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
+    """Invite a scan worker as the operator, with the request and response of the REST route."""
+    from pydantic import ValidationError
+    from pydantic_core import to_jsonable_python
+
+    from runlane.registry.fleet.invitations import Invitation, NewWorkerInvitation, invite_worker
+    from runlane.workspaces.api_keys import check_pepper
+    from runlane.workspaces.service import find_workspace
+
+    try:
+        request = NewWorkerInvitation.model_validate(body)
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise typer.BadParameter(f"{problem['input']!r}: {problem['msg']}.") from None
+    settings = _load_settings()
+    pepper = check_pepper(settings.key_pepper.get_secret_value())
+
+    async def operation(conn: "Connection") -> Invitation:
+        workspace_id = await find_workspace(conn, workspace)
+        return await invite_worker(conn, workspace_id, request, settings.public_endpoints, pepper)
+
+    return dict(to_jsonable_python(asyncio.run(in_transaction(settings, operation))))
 
 
 @workspace_app.command("create")

@@ -95,8 +95,19 @@ def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -
     _run("queue", run_queue_worker)
 
 
-def scan() -> None:
+def scan(
+    invitation: Annotated[
+        str, typer.Option("--invitation", metavar="TOKEN", help="From `runlane worker invite`.")
+    ] = "",
+) -> None:
     """Run a scan worker on this host."""
+    from runlane.cli.startup import check_values
+    from runlane.scanner.invitations import accept_invitation
+    from runlane.settings import Settings
+
+    settings = Settings.load()
+    check_values(settings, ["state_dir"])
+    os.environ.update(accept_invitation(settings, invitation))
     _run("scan", _run_scan)
 
 
@@ -177,6 +188,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
     import socket
 
     from runlane.scanner.config import ScanLimits, ScanSettings
+    from runlane.scanner.enrollment import JoinFailed
     from runlane.scanner.worker import run_scan_worker
 
     scan_settings = ScanSettings(
@@ -186,6 +198,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         toolsets=settings.worker_slots,
         enrollment_key=settings.worker_enrollment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,
+        upload_url=settings.s3_public_url,
         recog_dir=Path(settings.recog_dir) if settings.recog_dir else None,
         limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
         containers=_container_settings(settings),
@@ -193,6 +206,8 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
     engine = await _open_engine(settings) if scan_settings.containers is not None else None
     try:
         await run_scan_worker(scan_settings, stop, engine)
+    except JoinFailed as error:
+        raise CommandError(str(error), ExitCode.REFUSED) from error
     finally:
         if engine is not None:
             engine.close()

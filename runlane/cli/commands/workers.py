@@ -1,15 +1,18 @@
 """The `runlane worker` commands."""
 
+import os
 from typing import Annotated, Final
 
 import typer
 
 from runlane.cli.client import Json, open_client
-from runlane.cli.commands import processes
+from runlane.cli.commands import keys, processes
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
     Column,
     Listing,
+    note,
+    print_created,
     print_list,
     print_resource,
     print_result,
@@ -35,6 +38,33 @@ WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Worker ID or I
 Shared = Annotated[
     bool, typer.Option("--platform", help="Select a shared worker by its full ID. Requires a platform key.")
 ]
+
+
+@app.command("invite")
+def invite(
+    name: Annotated[str | None, typer.Argument(help="The worker's name. Defaults to its host name.")] = None,
+    network: Annotated[
+        str | None, typer.Option("--network", help="Bind the worker to this internal network.")
+    ] = None,
+    hours: Annotated[int, typer.Option("--hours", min=1, max=720, help="Hours until it expires.")] = 24,
+    workspace: Annotated[
+        str | None, typer.Option("--workspace", "-w", help="Name or ID, on the server without an API key.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Print the command that enrolls one scan worker."""
+    from runlane.settings import Settings
+
+    body = {"name": name, "network": network, "hours": hours}
+    if workspace or (not os.environ.get("RUNLANE_API_KEY") and Settings.load().database_system_url):
+        created = keys.create_worker_invitation(workspace or "default", body)
+    else:
+        with open_client() as client:
+            created = dict(client.post("/v1/worker-invitations", body))
+    for warning in created["warnings"]:
+        note(f"warning: {warning}")
+    message = f"Run this on the scan host within {hours} h. It enrolls one worker and cannot be shown again."
+    print_created(created, created["command"], message, as_json=as_json)
 
 
 @app.command("list")

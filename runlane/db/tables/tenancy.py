@@ -114,6 +114,7 @@ api_keys = table(
     nullable("revoked_at", Timestamp),
     nullable("last_used_at", Timestamp),
     required("issuers", ARRAY(sa.Uuid), default="'{}'"),
+    required("is_single_use", sa.Boolean, default="false"),
     unique("prefix"),
     unique("workspace_id", "id"),
     tenant_fk("network_id", "internal_networks"),

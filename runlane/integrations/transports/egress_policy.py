@@ -43,9 +43,11 @@ class EgressPolicy:
 
     networks: tuple[str, ...] = ()
     platform_servers: frozenset[tuple[str, int]] = frozenset()
+    proxy_hosts: str = ""
+    """The domains that the operator trusts the proxy to resolve, in the syntax of `NO_PROXY`."""
 
     @classmethod
-    def from_settings(cls, networks: str, platform_urls: Iterable[str] = ()) -> Self:
+    def from_settings(cls, networks: str, platform_urls: Iterable[str] = (), proxy_hosts: str = "") -> Self:
         """Build the policy from the allowed private networks and the URLs of Runlane's own servers.
 
         `networks` is a list of CIDRs, separated by commas or spaces. The servers in `platform_urls` may never
@@ -64,7 +66,7 @@ class EgressPolicy:
             detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS must not include metadata or multicast addresses."
             raise Invalid(detail, code="settings.outbound_allowed_networks")
         servers = (_parse_server(url) for url in platform_urls if url)
-        return cls(texts, frozenset(server for server in servers if server is not None))
+        return cls(texts, frozenset(server for server in servers if server is not None), proxy_hosts)
 
     def allows(self, address: str, *, internal_only: bool = False) -> bool:
         """Return whether an IP address may be contacted.

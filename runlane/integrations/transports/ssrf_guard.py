@@ -2,12 +2,14 @@
 
 The client resolves a host name once, and rejects the request if any of the addresses is forbidden. It then
 connects to one of the checked addresses, which defeats DNS rebinding. The Host header and TLS still use the
-host name. Redirects, proxies and cookies are disabled.
+host name. Redirects and cookies are disabled. With `HTTPS_PROXY`, the proxy is asked for a tunnel to the
+checked address.
 
 Source: OWASP, "Server-Side Request Forgery Prevention".
 """
 
 import asyncio
+import base64
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -21,6 +23,8 @@ from typing import Final, TypeAlias
 import httpcore2
 import httpx2
 
+from runlane.core.errors import Invalid
+from runlane.core.proxies import Proxy, find_proxy, join_host_port, matches_host
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint, check_port
 from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S, CONNECT_TIMEOUT_S, DeliveryRejected
 from runlane.tools.addresses import parse_address
@@ -102,7 +106,7 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
 
     def __init__(self, policy: EgressPolicy, context: ssl.SSLContext, resolve: Resolve) -> None:
         self._pools = {
-            "https": _pool(context, GuardedBackend(policy, resolve, internal_only=False)),
+            "https": _pool(context, _ProxyBackend(policy, resolve, internal_only=False)),
             "http": _pool(context, GuardedBackend(policy, resolve, internal_only=True)),
         }
 
@@ -168,18 +172,14 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         timeout_s = CONNECT_TIMEOUT_S if timeout is None else timeout
         try:
             async with asyncio.timeout(timeout_s):
-                addresses = await self._resolve_allowed(host, port)
-                return await self._connect_first(addresses, port, timeout_s, socket_options)
+                return await self._connect(host, port, timeout_s, socket_options)
         except TimeoutError as error:
             raise httpcore2.ConnectTimeout(
                 f"Could not connect to {host}:{port} within {timeout_s:g} s."
             ) from error
 
     async def _resolve_allowed(self, host: str, port: int) -> Sequence[str]:
-        try:
-            check_port(port)
-        except ForbiddenEndpoint as error:
-            raise DeliveryRejected(str(error)) from error
+        _require_port(port)
         addresses = await self._addresses(host, port)
         if not all(self._policy.allows(address, internal_only=self._internal_only) for address in addresses):
             # Naming the address would leak internal DNS data.
@@ -211,13 +211,14 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
                         f"{host}:{port} is one of Runlane's own servers. Use another endpoint."
                     )
 
-    async def _connect_first(
+    async def _connect(
         self,
-        addresses: Sequence[str],
+        host: str,
         port: int,
         timeout_s: float,
         socket_options: Iterable[httpcore2.SOCKET_OPTION] | None,
     ) -> httpcore2.AsyncNetworkStream:
+        addresses = await self._resolve_allowed(host, port)
         last_error: Exception = httpcore2.ConnectError("The host has no address to connect to.")
         for address in addresses:
             try:
@@ -229,6 +230,63 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             except (httpcore2.ConnectError, httpcore2.ConnectTimeout) as error:
                 last_error = error
         raise last_error
+
+
+class _ProxyBackend(GuardedBackend):
+    """Opens the connections for HTTPS requests, through the proxy if one applies to the host."""
+
+    async def _connect(
+        self, host: str, port: int, timeout_s: float, socket_options: Iterable[httpcore2.SOCKET_OPTION] | None
+    ) -> httpcore2.AsyncNetworkStream:
+        try:
+            proxy = find_proxy(f"https://{join_host_port(host, port)}")
+        except Invalid as error:
+            raise httpcore2.ConnectError(error.detail) from error
+        if proxy is None:
+            return await super()._connect(host, port, timeout_s, socket_options)
+        if parse_address(host) is None and matches_host(self._policy.proxy_hosts, host, port):
+            _require_port(port)
+            if (host, port) not in self._policy.platform_servers:
+                return await self._open_tunnel(proxy, host, port)
+        try:
+            *others, last = await self._resolve_allowed(host, port)
+            for address in others:
+                with suppress(httpcore2.ConnectError, TimeoutError):
+                    async with asyncio.timeout(timeout_s / (len(others) + 1)):
+                        return await self._open_tunnel(proxy, address, port)
+            return await self._open_tunnel(proxy, last, port)
+        except httpcore2.ConnectError as error:
+            raise httpcore2.ConnectError(
+                f"{error} If the proxy must resolve {host} itself, add it to RUNLANE_OUTBOUND_PROXY_HOSTS."
+            ) from error
+
+    async def _open_tunnel(self, proxy: Proxy, host: str, port: int) -> httpcore2.AsyncNetworkStream:
+        """Source: RFC 9110, section 9.3.6."""
+        target = join_host_port(host, port)
+        url = httpcore2.URL(scheme="http", host=proxy.host, port=proxy.port, target=target)
+        headers = [(b"Host", target.encode())]
+        if proxy.credentials:
+            basic = base64.b64encode(":".join(proxy.credentials).encode())
+            headers.append((b"Proxy-Authorization", b"Basic " + basic))
+        try:
+            stream = _HeaderLimitedStream(await self._sockets.connect_tcp(proxy.host, proxy.port))
+        except httpcore2.ConnectError as error:
+            raise httpcore2.ConnectError("The proxy is unreachable. Check HTTPS_PROXY.") from error
+        connection = httpcore2.AsyncHTTP11Connection(url.origin, stream)  # It closes the stream on errors.
+        response = await connection.handle_async_request(httpcore2.Request("CONNECT", url, headers=headers))
+        if not 200 <= response.status < 300:
+            await stream.aclose()
+            raise httpcore2.ConnectError(
+                f"The proxy answered HTTP {response.status}. Check its rules and HTTPS_PROXY."
+            )
+        return stream
+
+
+def _require_port(port: int) -> None:
+    try:
+        check_port(port)
+    except ForbiddenEndpoint as error:
+        raise DeliveryRejected(str(error)) from error
 
 
 @dataclass(slots=True)

@@ -47,6 +47,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/targets/{target_id}/network", {"network": "sample"}),
     ("PATCH /v1/networks/{network_id}", {"name": "renamed"}),
     ("DELETE /v1/networks/{network_id}", None),
+    ("POST /v1/worker-invitations", {}),
     ("POST /v1/target-groups", {"name": "sample"}),
     ("PATCH /v1/target-groups/{group_id}", {"name": "renamed"}),
     ("POST /v1/target-groups/{group_id}/members", {"targets": ["{target_id}"]}),

@@ -47,6 +47,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/schedules/{schedule_id}/delete", {}, "not Nightly scan"),
     ("/backlog/pause", {"reason": "Change freeze"}, f"Workspace Change freeze {MEMBER}"),
     ("/backlog/pauses/{pause_id}/end", {}, "not Firewall maintenance"),
+    ("/workers/invite", {"name": "office"}, "runlane worker scan --invitation rli_"),
     ("/workers/{worker_id}/drain", {}, "Drained"),
     ("/workers/{worker_id}/undrain", {}, "not Drained"),
     ("/workers/{worker_id}/revoke", {}, "– Revoked"),

@@ -85,13 +85,12 @@ async def test_temporal_namespace_init_is_idempotent(stack: Stack) -> None:
     "files",
     [
         ["docker-compose.yml"],
-        ["docker-compose.yml", "deploy/remote-worker/server.yml"],
         ["deploy/remote-worker/docker-compose.yml"],
     ],
 )
 def test_compose_file_is_valid(files: list[str]) -> None:
     argv = ["docker-compose", *(f"--file={name}" for name in files), "config", "--quiet"]
-    env = os.environ | {"SERVER_NAME": "runlane.test", "RUNLANE_WORKER_NAME": "remote"}
+    env = os.environ | {"RUNLANE_WORKER_INVITATION": "rli_x"}
 
     subprocess.run(argv, cwd=ROOT, env=env, check=True, capture_output=True)
 

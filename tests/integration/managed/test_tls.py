@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane_sdk.errors import ApiError
 from runlane_sdk.rest import RestClient
+from tests.support.api_keys import operator
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.scanner.gateway_host import raw_host
@@ -29,6 +31,7 @@ from tests.support.scanner.worker_harness import open_worker_harness, run_core_s
 from tests.support.servers.daemons import require_program, run_daemon
 from tests.support.servers.nginx import run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.servers.proxies import run_squid
 from tests.support.servers.tls import LOOPBACK, Authority, Identity, grpc_front, http_front
 from tests.support.waiting import WAIT_S
 
@@ -163,50 +166,82 @@ def test_sdk_verifies_the_api_with_the_authority(
             assert client.get("/") == {}
 
 
-def example_proxy(identity: Identity, routes: Mapping[str, tuple[int, str]]) -> str:
-    """Return the remote worker example's `http` block, with a local port and upstream for each service."""
-    text = (
-        (ROOT / "deploy/remote-worker/tls-proxy.conf").read_text().partition("http {")[2].rpartition("}")[0]
-    )
+@pytest.mark.parametrize("is_name_wrong", [False, True])
+async def test_doctor_names_the_gateways_certificate_error(
+    authority: Authority, tmp_path: Path, is_name_wrong: bool
+) -> None:
+    port = free_port()
+    identity = authority.issue("other.test") if is_name_wrong else Authority(tmp_path / "other").issue()
+    settings = Settings.model_validate({"gateway_public_address": f"https://{LOOPBACK}:{port}"})
+    with run_nginx(tmp_path, grpc_front(port, f"{LOOPBACK}:1", identity)):
+        (check,) = await check_gateway(settings)
+
+    assert check.level is CheckLevel.FAIL, check.detail
+    assert "certificate" in check.detail
+    assert "runlane gateway" not in check.detail
+
+
+def shipped_proxy(identity: Identity, port: int, upstreams: Mapping[str, int]) -> str:
+    """Return the `http` block of the shipped nginx file, with local ports."""
+    text = (ROOT / "deploy/tls-proxy.conf").read_text().partition("http {")[2].rpartition("}")[0]
     text = re.sub(r"(access_log|resolver|\w+_temp_path) .*;", "", text)
     text = text.replace("/run/secrets/tls.crt", str(identity.cert_file))
     text = text.replace("/run/secrets/tls.key", str(identity.key_file))
-    for service, (port, upstream) in routes.items():
-        text = re.sub(rf"listen \d+(.*\n.*) {service};", rf"listen {LOOPBACK}:{port}\1 {upstream};", text)
-    return text
+    for service, upstream in upstreams.items():
+        text = text.replace(service, f"{LOOPBACK}:{upstream}")
+    return text.replace("listen 8443", f"listen {LOOPBACK}:{port}")
 
 
 @pytest.mark.slow
-async def test_remote_worker_scans_with_tls_everywhere_and_a_pooler(
-    secured: Settings, stack: Stack, authority: Authority, pool: Pool, tmp_path: Path
+@pytest.mark.parametrize("route", ["direct", "proxy", "local"])
+async def test_worker_scans_with_one_public_port_tls_everywhere_and_a_pooler(
+    secured: Settings, stack: Stack, authority: Authority, pool: Pool, tmp_path: Path, route: str
 ) -> None:
-    api_port, gateway_port, s3_port = free_port(), free_port(), free_port()
-    with run_pgbouncer([secured.database_api_url, secured.database_system_url]) as pooler:
+    host, port = LOOPBACK if route == "direct" else "runlane.test", free_port()  # Only Squid knows the name.
+    async with AsyncExitStack() as servers:
+        pooler = servers.enter_context(run_pgbouncer([secured.database_api_url, secured.database_system_url]))
         changes = {
             "database_api_url": pooler.url(secured.database_api_url),
             "database_system_url": pooler.url(secured.database_system_url),
             "database_direct_url": secured.database_system_url,
-            "gateway_public_address": f"https://{LOOPBACK}:{gateway_port}",
-            "s3_public_url": f"https://{LOOPBACK}:{s3_port}",
+            **dict.fromkeys(
+                ("public_url", "gateway_public_address", "s3_public_url"), f"https://{host}:{port}"
+            ),
+            "public_ca_file": str(authority.ca_file),
             "s3_prefix": "remote",
             "max_inline_result_bytes": 0,
         }
-        async with open_worker_harness(secured.model_copy(update=changes), pool, tmp_path) as deployment:
-            settings = deployment.settings
-            routes = {
-                "api:8300": (api_port, f"{LOOPBACK}:{settings.api_port}"),
-                "gateway:7243": (gateway_port, f"{LOOPBACK}:{settings.gateway_port}"),
-                "s3-proxy:8333": (s3_port, f"{LOOPBACK}:{stack.port('s3')}"),
+        harness = open_worker_harness(secured.model_copy(update=changes), pool, tmp_path)
+        deployment = await servers.enter_async_context(harness)
+        settings, s3_port = deployment.settings, stack.port("s3")
+        ports = {
+            "api:8300": settings.api_port,
+            "gateway:7243": settings.gateway_port,
+            "s3-proxy:8333": s3_port,
+        }
+        config = shipped_proxy(authority.issue(host), port, ports)
+        nginx = servers.enter_context(run_nginx(tmp_path / "proxy", config))
+        await servers.enter_async_context(run_core_services(settings))
+        async with operator(deployment) as http:
+            token = (await http.post("/v1/worker-invitations", json={})).json()["token"]
+        env = {"RUNLANE_WORKER_INVITATION": token, "RUNLANE_API_URL": "", "RUNLANE_WORKER_ENROLLMENT_KEY": ""}
+        if route == "proxy":
+            env["HTTPS_PROXY"] = servers.enter_context(run_squid(f"{host}:{port}"))
+        elif route == "local":
+            env = {
+                "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"{LOOPBACK}:{settings.gateway_port}",
+                "RUNLANE_S3_PUBLIC_URL": f"http://{LOOPBACK}:{s3_port}",
             }
-            deployment.settings = settings.model_copy(update={"api_url": f"https://{LOOPBACK}:{api_port}"})
-            with run_nginx(tmp_path / "proxy", example_proxy(authority.issue(), routes)) as nginx:
-                async with run_core_services(settings), deployment.scan_worker():
-                    run_id = await deployment.start_run(3, {"records": 1})
-                    assert await deployment.wait_for_run(run_id) == "completed"
-                checks = [*await check_gateway(settings), *await check_s3(settings)]
-            storage = Storage(settings.storage)
-            await storage.discard(await storage.keys())
+        worker = await deployment.spawn_scan_worker(**env)
+        servers.push_async_callback(worker.wait)
+        servers.callback(worker.terminate)
 
-    assert {check.level for check in checks} == {CheckLevel.OK}
-    assert any(f":{gateway_port} " in line and "Completed 200" in line for line in nginx.requests())
-    assert any(f":{s3_port} PUT /job-results/remote/" in line for line in nginx.requests())
+        assert await deployment.wait_for_run(await deployment.start_run(3, {"records": 1})) == "completed"
+        if route == "direct":
+            checks = [*await check_gateway(settings), *await check_s3(settings)]
+            assert {check.level for check in checks} == {CheckLevel.OK}
+        storage = Storage(settings.storage)
+        await storage.discard(await storage.keys())
+
+    for request in ("POST /v1/worker/join", "Completed 200", "PUT /job-results/remote/"):
+        assert any(request in line for line in nginx.requests()) == (route != "local")

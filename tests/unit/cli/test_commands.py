@@ -37,7 +37,7 @@ HEAVY = (
         "up", "down", "doctor", "demo", "migrate", "api", "gateway", "lanes", "docs",
         "worker core", "worker results", "worker queue", "worker scan",
         "worker list", "worker revoke", "worker rotate",
-        "worker show", "worker drain", "worker undrain", "worker delete",
+        "worker invite", "worker show", "worker drain", "worker undrain", "worker delete",
         "network create", "network list", "network show", "network update", "network delete", "target move",
         "run start", "run watch", "run show", "run list", "run cancel", "run resume",
         "run pause", "run priority", "run rerun", "step cancel", "step priority",

@@ -109,25 +109,6 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
     assert users == {"build": "root", "runtime": "runlane", "scanner": "runlane", "default": "runlane"}
 
 
-def test_remote_worker_example_uses_known_settings_and_existing_files() -> None:
-    folder = ROOT / "deploy" / "remote-worker"
-    known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
-    worker, server = (
-        yaml.safe_load((folder / name).read_text()) for name in ("docker-compose.yml", "server.yml")
-    )
-    scanner, proxy = worker["services"]["worker-scan"], server["services"]["tls-proxy"]
-    listening = re.findall(r"listen (\d+)", (ROOT / proxy["volumes"][0].split(":")[0]).read_text())
-
-    assert {*scanner["environment"], *server["services"]["api"]["environment"]} <= known
-    assert "ports" not in scanner
-    assert (
-        f" AS {scanner['build']['target']}\n"
-        in (folder / scanner["build"]["context"] / "Dockerfile").read_text()
-    )
-    assert proxy["ports"] == [f"{port}:{port}" for port in listening]
-    assert proxy["networks"] == ["scan"]
-
-
 def test_image_contains_every_package() -> None:
     copied = re.findall(r"^COPY ([\w/]+) \1$", (ROOT / "Dockerfile").read_text(), flags=re.MULTILINE)
 

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from runlane.integrations.transports.transport import DeliveryRejected, Endpoint
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, sender
 from tests.support.scanner.probe_servers import server_context
+from tests.support.servers.proxies import run_squid
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
 
@@ -191,7 +193,7 @@ async def test_non_http_ports_are_also_blocked_when_connecting() -> None:
     assert not lookups
 
 
-async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_plain_http_never_uses_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     async with receiver(ok) as proxy, receiver(ok) as server:
         monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{proxy.port}")
         monkeypatch.setenv("ALL_PROXY", f"http://127.0.0.1:{proxy.port}")
@@ -200,6 +202,42 @@ async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.Monke
 
     assert len(server.received) == 1
     assert not proxy.received
+
+
+async def test_proxy_gets_only_checked_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with receiver(ok, server_context(tmp_path, name="receiver.test")) as server:
+        request, ca_file = OutboundRequest("GET", server.url), str(tmp_path / "receiver.test.pem")
+        with run_squid(f"127.0.0.1:{server.port}") as proxy:
+            monkeypatch.setenv("HTTPS_PROXY", proxy)
+            monkeypatch.setenv("NO_PROXY", "")
+            async with sender("127.0.0.2", "127.0.0.1", ca_file=ca_file) as (client, _):
+                assert (await send_request(client, request)).status == 200
+            async with sender(policy=EgressPolicy(), ca_file=ca_file) as (client, _):
+                with pytest.raises(DeliveryRejected, match="not allowed"):
+                    await send_request(client, request)
+        async with sender(ca_file=ca_file) as (client, _):
+            with pytest.raises(EndpointUnreachable, match="proxy is unreachable"):
+                await send_request(client, request)
+
+    assert len(server.received) == 1
+
+
+async def test_proxy_resolves_only_listed_domains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with receiver(ok, server_context(tmp_path, name="receiver.test")) as server:
+        request, ca_file = OutboundRequest("GET", server.url), str(tmp_path / "receiver.test.pem")
+        with run_squid(f"receiver.test:{server.port}") as proxy:
+            monkeypatch.setenv("HTTPS_PROXY", proxy)
+            monkeypatch.setenv("NO_PROXY", "")
+            async with sender(policy=replace(LOOPBACK, proxy_hosts="ceiver.test")) as (client, _):
+                with pytest.raises(EndpointUnreachable, match=r"HTTP 403.*RUNLANE_OUTBOUND_PROXY_HOSTS"):
+                    await send_request(client, request)
+            policy = EgressPolicy(proxy_hosts="receiver.test")
+            async with sender(policy=policy, ca_file=ca_file) as (client, lookups):
+                assert (await send_request(client, request)).status == 200
+                with pytest.raises(DeliveryRejected, match="port 6379"):
+                    await send_request(client, OutboundRequest("GET", "https://receiver.test:6379/"))
+
+    assert not lookups
 
 
 async def test_cookies_are_not_stored() -> None:
