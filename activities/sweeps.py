@@ -33,7 +33,7 @@ from runlane.knowledge import maintenance as knowledge
 from runlane.maintenance import purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
-from runlane.registry.inventory import staleness
+from runlane.registry.inventory import staleness, triage
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage, keys_older_than, parse_workspace_id
@@ -115,6 +115,7 @@ class SweepActivities:
             SweepPart.STALLED_RUNS: self._advance_stalled,
             SweepPart.LATE_DELIVERIES: paged(deliveries.find_overdue, deliveries.reschedule_senders),
             SweepPart.MISSED_FIRINGS: paged(firings.find_overdue, firings.record_missed),
+            SweepPart.EXPIRED_ACCEPTANCES: paged(triage.find_expired, triage.reopen_expired),
             SweepPart.STALE_INVENTORY: paged(
                 staleness.find_unconfirmed, staleness.mark_stale, days=periods.stale_days
             ),

@@ -6,13 +6,16 @@ from uuid import UUID
 import structlog
 from fastapi import BackgroundTasks, Path, Query, Response
 
-from api.dependencies import Access, AppResources, ReadInventory, WriteInventory
+from api.dependencies import Access, AppResources, Paging, ReadInventory, WriteInventory
 from api.inventory.schemas import (
     Asset,
     BulkTriageRequest,
     DeletedAsset,
     Finding,
+    FindingActivity,
     FindingDetail,
+    FindingFilters,
+    FindingGroup,
     FindingQuery,
     InventoryQuery,
     ScopeQuery,
@@ -29,9 +32,9 @@ from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.knowledge.queries import find_subjects
-from runlane.registry.inventory import deletion, queries
-from runlane.registry.inventory.triage import set_finding_status
+from runlane.registry.inventory import deletion, finding_groups, queries, triage
 from runlane.storage import CorruptObject
+from runlane.workspaces.api_keys import Scope
 
 log = structlog.get_logger(__name__)
 router = create_router("inventory")
@@ -40,7 +43,7 @@ router = create_router("inventory")
 InventoryParams = Annotated[InventoryQuery, Query()]
 
 
-@router.get("/assets")
+@router.get("/assets", responses=problems(NotFound))
 async def list_assets(access: ReadInventory, query: InventoryParams) -> PageOf[Asset]:
     """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`."""
     page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
@@ -73,7 +76,7 @@ async def delete_asset(
     return DeletedAsset.model_validate(deleted)
 
 
-@router.get("/services")
+@router.get("/services", responses=problems(NotFound))
 async def list_services(access: ReadInventory, query: InventoryParams) -> PageOf[Service]:
     """List open ports and their services. Sort by `created_at`, `last_seen` or `port`."""
     page = await queries.list_services(access.conn, access.workspace_id, query.filters, query.page)
@@ -90,18 +93,43 @@ async def get_service(
     )
 
 
-@router.get("/urls")
+@router.get("/urls", responses=problems(NotFound))
 async def list_urls(access: ReadInventory, query: InventoryParams) -> PageOf[Url]:
     """List crawled URLs. Sort by `created_at` or `last_seen`."""
     page = await queries.list_urls(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Url].model_validate(page, from_attributes=True)
 
 
-@router.get("/findings")
+@router.get("/findings", responses=problems(NotFound))
 async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
-    """List vulnerability findings. Sort by `created_at`, `last_seen` or `severity`."""
-    page = await queries.list_findings(access.conn, access.workspace_id, query.filters, query.page)
+    """List findings and exposures, by default the open ones.
+
+    Sort by `risk` (open, exploited, severity, EPSS), `severity`, `created_at` or `last_seen`.
+    """
+    page = await queries.list_findings(
+        access.conn, access.workspace_id, query.resolve(access.principal), query.page
+    )
     return PageOf[Finding].model_validate(page, from_attributes=True)
+
+
+@router.get("/findings/groups", responses=problems(NotFound))
+async def list_finding_groups(
+    access: ReadInventory, query: Annotated[FindingQuery, Query()]
+) -> PageOf[FindingGroup]:
+    """List findings grouped by check, and exposures by upgrade. Sort by `risk` or `findings`."""
+    filters = query.resolve(access.principal)
+    page = await finding_groups.list_groups(access.conn, access.workspace_id, filters, query.page)
+    return PageOf[FindingGroup].model_validate(page, from_attributes=True)
+
+
+@router.get("/findings/counts", responses=problems(NotFound))
+async def count_findings(
+    access: ReadInventory, query: Annotated[FindingFilters, Query()]
+) -> finding_groups.FindingCounts:
+    """Count the matching findings, in all and for each value of the main filters."""
+    return await finding_groups.count_findings(
+        access.conn, access.workspace_id, query.resolve(access.principal)
+    )
 
 
 @router.get("/findings/{finding_id}", responses=problems(NotFound))
@@ -114,22 +142,37 @@ async def get_finding(
     return FindingDetail(**dict(Finding.model_validate(row)), advisories=advisories)
 
 
-@router.post("/findings/status", responses=problems(NotFound))
+@router.get("/findings/{finding_id}/timeline", responses=problems(NotFound))
+async def list_finding_activity(
+    access: ReadInventory, finding_id: Annotated[UUID, Path(description="The finding's ID.")], query: Paging
+) -> PageOf[FindingActivity]:
+    """List the comments on a finding and the changes since it was first seen, newest first."""
+    await queries.get_finding(access.conn, access.workspace_id, finding_id)
+    page = await triage.list_activity(access.conn, access.workspace_id, finding_id, query.page)
+    return PageOf[FindingActivity].model_validate(page, from_attributes=True)
+
+
+@router.post("/findings/triage", responses=problems(NotFound))
 async def triage_findings(access: WriteInventory, body: BulkTriageRequest) -> TriageResponse:
-    """Set the status of several findings. If any of them does not exist, none is changed. Idempotent."""
-    return await _triage(access, body, body.findings)
+    """Triage up to 1,000 findings by ID, or up to 10,000 by filter. Either all change or none."""
+    ids = body.findings
+    if body.filter is not None:
+        access.principal.require(Scope.INVENTORY_READ)
+        ids = await finding_groups.find_matches(
+            access.conn, access.workspace_id, body.filter.resolve(access.principal)
+        )
+    return await _triage(access, body, ids)
 
 
-@router.post("/findings/{finding_id}/status", responses=problems(NotFound))
+@router.post("/findings/{finding_id}/triage", responses=problems(NotFound))
 async def triage_finding(
     access: WriteInventory,
     finding_id: Annotated[UUID, Path(description="The finding's ID.")],
     body: TriageRequest,
 ) -> TriageResponse:
-    """Set the status of a vulnerability finding.
+    """Set a finding's status, severity, assignee or due date, or comment on it.
 
-    Later scans do not change this status, with one exception: a resolved finding is reopened if a scan
-    detects it again.
+    Later scans change none of these, except that they resolve an open finding and reopen a resolved one.
     """
     return await _triage(access, body, [finding_id])
 
@@ -137,11 +180,13 @@ async def triage_finding(
 async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> TriageResponse:
     conn, audit = access.conn, access.audit_context(body.reason)
     return TriageResponse(
-        changed=await set_finding_status(conn, access.workspace_id, findings, body.status, audit)
+        changed=await triage.update_findings(
+            conn, access.workspace_id, findings, body.resolve(access.principal), audit, body.comment
+        )
     )
 
 
-@router.get("/screenshots")
+@router.get("/screenshots", responses=problems(NotFound))
 async def list_screenshots(
     access: ReadInventory, query: Annotated[ScopeQuery, Query()]
 ) -> PageOf[Screenshot]:

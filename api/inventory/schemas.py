@@ -1,22 +1,66 @@
 """Request and response models for assets, services, URLs, findings and screenshots."""
 
+import re
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, date, datetime, timedelta
 from ipaddress import IPv4Address, IPv6Address
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self, cast
 from uuid import UUID
 
-from pydantic import AfterValidator, Field, StringConstraints
+from pydantic import AfterValidator, BeforeValidator, Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
 from api.schemas import Printable, RequestModel, ResponseModel
+from runlane.core.errors import Invalid
 from runlane.knowledge.queries import SubjectRow
 from runlane.registry.inventory.queries import InventoryFilter
-from runlane.registry.inventory.triage import MAX_FINDINGS, FindingStatus
+from runlane.registry.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
 from runlane.tools.hosts import normalize_host
+from runlane.workspaces.api_keys import Principal
 
 Severity = Literal["info", "low", "medium", "high", "critical"]
+Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
+StatusFilter = Literal["open", "confirmed", "resolved", "accepted", "false_positive", "any"]
 SearchText = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
+
+
+def _split_commas(values: object) -> object:
+    texts = [values] if isinstance(values, str) else values
+    return (
+        [part.strip() for text in texts for part in str(text).split(",")]
+        if isinstance(texts, list)
+        else values
+    )
+
+
+_COMMAS = BeforeValidator(_split_commas)
+
+
+def _parse_since(text: str) -> datetime:
+    if age := re.fullmatch(r"([0-9]{1,4})([hdw])", text):
+        return datetime.now(UTC) - timedelta(hours=int(age[1]) * {"h": 1, "d": 24, "w": 168}[age[2]])
+    try:
+        moment = datetime.fromisoformat(text)
+        return moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise ValueError(f"{text!r} is neither an age such as 7d nor a date such as 2030-01-31.") from None
+
+
+def _validate_since(text: str) -> str:
+    _parse_since(text)
+    return text
+
+
+def _validate_last_day(day: date) -> date:
+    if day < datetime.now(UTC).date():
+        raise ValueError(f"{day} has passed. Choose today or a later day.")
+    return day
+
+
+def _resolve_assignee(name: str, caller: Principal) -> str:
+    if name == "me" and caller.actor_type != "member":
+        raise Invalid("An API key cannot use 'me'. Give a member's email address.", code="finding.assignee")
+    return (caller.name if name == "me" else name).lower()
 
 
 class TriageDecision(ResponseModel):
@@ -27,23 +71,10 @@ class TriageDecision(ResponseModel):
     at: datetime
 
 
-class TriageRequest(RequestModel):
-    """A new status for a finding, and the reason for it."""
-
-    status: FindingStatus
-    reason: Annotated[Printable, StringConstraints(min_length=1, max_length=1000)]
-
-
-class BulkTriageRequest(TriageRequest):
-    """A new status for several findings, and the reason for it."""
-
-    findings: list[UUID] = Field(min_length=1, max_length=MAX_FINDINGS, description="The findings' IDs.")
-
-
 class TriageResponse(ResponseModel):
-    """The result of changing the status of one or more findings."""
+    """The result of triaging one or more findings."""
 
-    changed: int = Field(description="The number of findings whose status or reason changed.")
+    changed: int = Field(description="The number of findings that changed or got a comment.")
 
 
 class _Entry(ResponseModel):
@@ -157,7 +188,9 @@ class Finding(_AssetEntry):
     tool_id: str | None
     check_id: str
     name: str
-    severity: Severity
+    severity: Severity = Field(description="`severity_override` if it is set, or else `reported_severity`.")
+    reported_severity: Severity
+    severity_override: Severity | None
     location: str = Field(description="The URL, `host:port` or host.")
     url: str | None
     port: int | None
@@ -182,6 +215,41 @@ class Finding(_AssetEntry):
         description="The manual triage decision. Null if a scan set the status."
     )
     resolved_at: datetime | None
+    assignee: str | None
+    due_on: date | None
+    is_overdue: bool
+    accepted_until: date | None
+    is_exploited: bool = Field(description="Whether attackers are known to exploit the vulnerability.")
+    group_key: str
+    verdict: Verdict | None = Field(description="Set for an exposure, which was inferred from a version.")
+    upgrade: str | None
+    product: str | None
+    version: str | None
+    fixed_in: str | None
+    sources: list[dict[str, object]] = Field(description="The statements on which the verdict rests.")
+
+
+class FindingGroup(ResponseModel):
+    """The matching findings of one check, or the exposures that one upgrade closes."""
+
+    key: str = Field(description="Pass as `group` to list or triage these findings.")
+    title: str
+    findings: int
+    exploited: int
+    overdue: int
+    unassigned: int
+    worst: Finding
+
+
+class FindingActivity(ResponseModel):
+    """A change to a finding or a comment on it."""
+
+    id: UUID
+    actor: str | None = Field(description="The member or API key. Null for an automatic change.")
+    changes: dict[str, str | None] = Field(description="The new values, by field name.")
+    summary: str
+    comment: str | None
+    created_at: datetime
 
 
 class FindingDetail(Finding):
@@ -210,16 +278,17 @@ class Screenshot(ResponseModel):
     observed_at: datetime
 
 
-class ScopeQuery(PageQuery):
+class ScopeFilters(RequestModel):
     """The filters that every inventory list accepts."""
 
     target: UUID | None = Field(None, description="Filter by target ID.")
+    project: SearchText | None = Field(None, description="Filter by project name or ID.")
     asset: UUID | None = Field(None, description="Filter by asset ID.")
     run: UUID | None = Field(None, description="Filter by the ID of a run that saw the entry.")
     host: Annotated[SearchText, AfterValidator(normalize_host)] | None = Field(
         None, description="Filter by host name or address."
     )
-    port: list[Annotated[int, Field(ge=1, le=65_535)]] = Field(
+    port: Annotated[list[Annotated[int, Field(ge=1, le=65_535)]], _COMMAS] = Field(
         [], max_length=100, description="Filter by port. May be repeated."
     )
     search: SearchText | None = Field(None, description="Part of a host, address, URL, name or banner.")
@@ -233,6 +302,7 @@ class ScopeQuery(PageQuery):
             self.target,
             self.asset,
             self.run,
+            project=self.project,
             host=self.host,
             port=self.port,
             product=self.product,
@@ -240,6 +310,10 @@ class ScopeQuery(PageQuery):
             title=self.title,
             search=self.search,
         )
+
+
+class ScopeQuery(ScopeFilters, PageQuery):
+    """A page of an inventory list."""
 
 
 class InventoryQuery(ScopeQuery):
@@ -254,18 +328,98 @@ class InventoryQuery(ScopeQuery):
         return replace(super().filters, include_gone=self.gone or self.run is not None)
 
 
-class FindingQuery(ScopeQuery):
-    """Filters for findings."""
+class FindingFilters(ScopeFilters):
+    """Filters for findings. Lists may be comma-separated or repeated."""
 
-    severity: list[Severity] = Field([], max_length=5, description="Filter by severity. May be repeated.")
-    status: list[FindingStatus] = Field([], max_length=5, description="Filter by status. May be repeated.")
+    severity: Annotated[list[Severity], _COMMAS] = Field([], max_length=5, description="Filter by severity.")
+    status: Annotated[list[StatusFilter], _COMMAS] = Field(
+        [], max_length=6, description="Filter by status. Lists default to `open,confirmed`."
+    )
+    kind: Literal["finding", "exposure"] | None = Field(
+        None, description="Reported by a scanner, or inferred from a version."
+    )
+    verdict: Annotated[list[Verdict], _COMMAS] = Field(
+        [], max_length=5, description="Filter exposures by verdict."
+    )
+    assignee: SearchText | None = Field(None, description="A member's email address, `me` or `none`.")
+    exploited: bool | None = Field(None, description="Known to be exploited by attackers.")
+    overdue: bool | None = Field(None, description="Open after its due date.")
+    since: Annotated[SearchText, AfterValidator(_validate_since)] | None = Field(
+        None, description="First seen since a date, a time, or an age such as `24h`, `7d` or `4w`."
+    )
+    service: UUID | None = Field(None, description="Filter by service ID.")
+    group: SearchText | None = Field(None, description="Filter by the key of a group.")
     check: SearchText | None = Field(None, description="Filter by check ID.")
     cve: str | None = Field(
         None, pattern=r"^[Cc][Vv][Ee]-[0-9]{4}-[0-9]{1,19}$", description="Filter by CVE ID."
     )
 
-    @property
-    def filters(self) -> InventoryFilter:
+    def resolve(self, caller: Principal) -> InventoryFilter:
         return replace(
-            super().filters, severity=self.severity, status=self.status, check=self.check, cve=self.cve
+            self.filters,
+            **self.model_dump(
+                include={"severity", "kind", "verdict", "exploited", "overdue", "group", "check", "cve"}
+            ),
+            status=tuple(FindingStatus) if "any" in self.status else self.status or OPEN_STATUSES,
+            assignee=self.assignee and _resolve_assignee(self.assignee, caller),
+            since=_parse_since(self.since) if self.since else None,
+            service_id=self.service,
         )
+
+
+class FindingQuery(FindingFilters, PageQuery):
+    """A page of findings or of their groups."""
+
+
+class TriageRequest(RequestModel):
+    """Changes to a finding. An omitted field is kept, and null clears it. Dates are in UTC."""
+
+    status: FindingStatus | None = None
+    accepted_until: Annotated[date, AfterValidator(_validate_last_day)] | None = Field(
+        None, description="With the status `accepted`: the finding reopens after this day."
+    )
+    severity_override: Severity | None = None
+    reason: Annotated[Printable, StringConstraints(min_length=1, max_length=1000)] | None = Field(
+        None, description="Required to change the status or severity."
+    )
+    assignee: SearchText | None = Field(None, description="A member's email address, or `me`.")
+    due_on: date | None = None
+    comment: (
+        Annotated[
+            str,
+            StringConstraints(min_length=1, max_length=2000, strip_whitespace=True, pattern=r"^[^\x00]*$"),
+        ]
+        | None
+    ) = None
+
+    @model_validator(mode="after")
+    def _check_changes(self) -> Self:
+        given = self.model_fields_set
+        if not (given & FindingChanges.__optional_keys__ or self.comment):
+            raise ValueError("Nothing to change. Give a status, severity, assignee, due date or comment.")
+        if "status" in given and self.status is None:
+            raise ValueError("The status cannot be null. Omit it to keep it.")
+        if "accepted_until" in given and self.status is not FindingStatus.ACCEPTED:
+            raise ValueError("Only an accepted risk can expire. Set the status to accepted.")
+        if (self.status or self.severity_override) and not self.reason:
+            raise ValueError("Give a reason for changing the status or severity.")
+        return self
+
+    def resolve(self, caller: Principal) -> FindingChanges:
+        changes = self.model_dump(include=self.model_fields_set & FindingChanges.__optional_keys__)
+        if self.assignee:
+            changes["assignee"] = _resolve_assignee(self.assignee, caller)
+        return cast("FindingChanges", changes)
+
+
+class BulkTriageRequest(TriageRequest):
+    """Changes to the listed findings, or to all that match a filter."""
+
+    findings: list[UUID] = Field([], max_length=MAX_FINDINGS, description="The findings' IDs.")
+    filter: FindingFilters | None = Field(None, description="Also requires `inventory:read`.")
+
+    @model_validator(mode="after")
+    def _check_selection(self) -> Self:
+        if bool(self.findings) == (self.filter is not None):
+            raise ValueError("Give either `findings` or `filter`.")
+        return self

@@ -160,12 +160,14 @@ async def retry_work_item(access: Access, arguments: RetryItemArguments) -> Retr
 
 
 async def list_findings(access: Access, arguments: ListFindingsArguments) -> PageOf[Finding]:
-    """List the vulnerabilities that scans found. Sort by "-severity" to get the most severe first.
+    """List open vulnerabilities, the riskiest first. Pass the status "any" to include closed ones.
 
     To keep the list short, long texts are cut off and each finding's `matches` is left empty. Call
     get_finding for the complete finding.
     """
-    page = await inventory.list_findings(access.conn, access.workspace_id, arguments.filters, arguments.page)
+    page = await inventory.list_findings(
+        access.conn, access.workspace_id, arguments.resolve(access.principal), arguments.page
+    )
     items = [_truncate_entry(asdict(row)) | {"matches": []} for row in page.items]
     return PageOf[Finding].model_validate({"items": items, "next": page.next})
 

@@ -27,14 +27,17 @@ router = create_router("inventory")
     "/report", response_class=Response, responses=binary_response(*MEDIA_TYPES.values()) | problems(NotFound)
 )
 async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Query()]) -> Response:
-    """Download the report of a run, a target or the workspace.
+    """Download a report. It takes the filters of the findings list, and by default omits only resolved ones.
 
     If the report would have more than 50,000 hosts, services or findings, the request fails with
     `report.too_large`.
     """
     if query.run is not None:
         access.principal.require(Scope.RUNS_READ)
-    report = await build_report(access.conn, access.workspace_id, query.run, query.target)
+    filters = query.resolve(access.principal)
+    report = await build_report(
+        access.conn, access.workspace_id, filters if query.status else filters.without("status")
+    )
     headers = {
         "Content-Disposition": f'attachment; filename="runlane-report.{query.format}"',
         "Content-Security-Policy": "sandbox",

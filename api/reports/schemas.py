@@ -4,15 +4,15 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.schemas import RequestModel, ResponseModel
+from api.inventory.schemas import FindingFilters
+from api.schemas import ResponseModel
 from runlane.registry.inventory.history import ChangeType, EntryKind
 from runlane.reports.formats import ReportFormat
 
 
-class ReportQuery(RequestModel):
+class ReportQuery(FindingFilters):
     format: ReportFormat = Field(ReportFormat.JSON, description="The file format.")
     run: UUID | None = Field(None, description="Report what this run observed. Also requires `runs:read`.")
-    target: UUID | None = Field(None, description="Report the current inventory of this target.")
 
 
 class InventoryChange(ResponseModel):

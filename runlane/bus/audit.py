@@ -72,6 +72,7 @@ class AuditAction(StrEnum):
     PAUSE_LIFT = "pause.lift"
     RATE = "rate.set"
     RATE_REMOVE = "rate.remove"
+    FINDING_UPDATE = "finding.update"
     REPORT_EXPORT = "report.export"
     SECRET = "secret.set"  # noqa: S105  # not a credential
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential

@@ -23,6 +23,7 @@ from runlane.cli.commands import (
     events,
     exclusions,
     exposures,
+    findings,
     groups,
     imports,
     integrations,
@@ -110,6 +111,8 @@ app.add_typer(keys.key_app, name="key")
 app.add_typer(keys.workspace_app, name="workspace")
 app.command("import")(imports.import_files)
 inventory.register(app)
+app.add_typer(findings.app, name="finding")
+app.command("report")(findings.report)
 statistics.register(app)
 
 

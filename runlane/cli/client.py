@@ -96,7 +96,10 @@ class ApiClient(RestClient):
         """
         with suppress(ValueError):
             return str(UUID(text))
-        ids = [str(row["id"]) for row in self.items(path, limit=1 if text == "@last" else _SEARCH_LIMIT)]
+        query = {"status": "any", "sort": "-created_at"} if path == "/v1/findings" else None
+        ids = [
+            str(row["id"]) for row in self.items(path, query, limit=1 if text == "@last" else _SEARCH_LIMIT)
+        ]
         matches = ids if text == "@last" else [each for each in ids if each.endswith(text.lower())]
         if not matches:
             raise _not_found(path, text, Cause())

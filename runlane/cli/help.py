@@ -57,6 +57,12 @@ event tail --severity high
 exclusion create --host printer.lab.test --reason 'Fragile device'
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
+finding groups --severity high,critical
+finding count --since 7d
+finding assign ana@example.com --all --host shop.example.test --due 2030-01-31
+finding due 2030-01-31 FINDING_ID
+finding severity low FINDING_ID --reason 'Internal only'
+finding comment 'Patch scheduled' FINDING_ID
 exposure list --target lab.test --exploited
 finding triage false_positive FINDING_ID --reason 'Test page'
 gateway

@@ -63,10 +63,7 @@ def require_writable(path: Path) -> None:
 
 
 def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
-    """Download the report of a run, a target or the whole workspace.
-
-    `scope` has the key `run` or `target`, or is empty for the whole workspace.
-    """
+    """Download the report of the findings that match the filters in `scope`."""
     with client.streamed("/v1/report", {**scope, "format": report_format.value}) as response:
         return response.read()
 
@@ -136,13 +133,12 @@ def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
 def print_report(report: Json) -> None:
     """Print the report of a run. Totals and warnings come last, so that they do not scroll out of view."""
     services, findings = (get_field(report, name, list[Json]) for name in ("services", "findings"))
-    exposures = get_field(report, "exposures", list[Json])
+    exposures = [row for row in findings if row["verdict"]]
     diff = get_field(report, "diff", Json)
     changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
     for heading, rows, columns in (
         ("Services", _group_equal(services, SERVICE_COLUMNS, "host"), SERVICE_COLUMNS),
-        ("Findings", _group_equal(findings, _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
-        ("Exposures", _group_equal(exposures, EXPOSURE_COLUMNS, "host"), EXPOSURE_COLUMNS),
+        ("Findings", _group_equal(_group_upgrades(findings), _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
         ("Changes since the last scan", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
     ):
         if rows:
@@ -170,6 +166,20 @@ def print_report(report: Json) -> None:
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
     for warning in get_field(report, "warnings", list[str]):
         print(f"warning: {escape_controls(warning)}")
+
+
+def _group_upgrades(findings: Sequence[Json]) -> list[Json]:
+    """Replace the exposures that one upgrade of a service closes with one row."""
+    groups: dict[object, list[Json]] = defaultdict(list)
+    for row in findings:
+        groups[(row["upgrade"], row["location"]) if row["upgrade"] else row["id"]].append(row)
+    shown = []
+    for rows in groups.values():
+        first, exploited = rows[0], sum(bool(row["is_exploited"]) for row in rows)
+        verb = "may close" if first["verdict"] == "possible" else "closes"
+        name = f"{first['upgrade']}: {verb} {len(rows)}" + (f", {exploited} exploited" if exploited else "")
+        shown.append(first | {"name": name} if first["upgrade"] else first)
+    return shown
 
 
 def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str) -> list[Json]:

@@ -27,6 +27,7 @@ class SweepPart(StrEnum):
     STALLED_RUNS = "stalled_runs"
     LATE_DELIVERIES = "late_deliveries"
     MISSED_FIRINGS = "missed_firings"
+    EXPIRED_ACCEPTANCES = "expired_acceptances"
     STALE_INVENTORY = "stale_inventory"
     OLD_JOBS = "old_jobs"
     STAGED_RESULTS = "staged_results"
@@ -91,7 +92,13 @@ _ALL: Final = (
     Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
     Sweep("uploads", 10 * MINUTE, (SweepPart.UPLOADS,), "Delete expired uploads that were never staged."),
-    Sweep("inventory", DAY, (SweepPart.STALE_INVENTORY,), "Mark unconfirmed entries as stale.", at=2 * HOUR),
+    Sweep(
+        "inventory",
+        DAY,
+        (SweepPart.EXPIRED_ACCEPTANCES, SweepPart.STALE_INVENTORY),
+        "Reopen expired accepted risks, and mark unconfirmed entries as stale.",
+        at=2 * HOUR,
+    ),
     Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
     Sweep("knowledge", DAY, (SweepPart.KNOWLEDGE,), "Flag stale facts and refetch advisories.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),

@@ -115,7 +115,7 @@ WITH looked AS MATERIALIZED (
   FROM looked l
   JOIN {_lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
     ON v.{IS_OPEN}
-  CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.severity)]) least (level)
+  CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.effective_severity)]) least (level)
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
 ), matched AS MATERIALIZED (
   SELECT r.project_id, f.id AS asset_id FROM facts f JOIN rules r ON r.kind = f.kind AND r.value = f.value

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The number of checks that a run completed, and the services that had none."""
+"""The checks that were completed, and the services that had none."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -13,17 +14,19 @@ from runlane.registry.lifecycle.states import JobStatus
 from runlane.tools import Category
 from runlane.tools.hosts import format_endpoint
 
-# Neither the proxy test, which every HTTP port gets, nor the silence of an nmap script vouches for a service.
-_COUNTS: Final = f"""
-SELECT count(DISTINCT check_id) AS distinct_checks, count(*) AS total,
-  coalesce(array_agg(DISTINCT j.service_id)
-    FILTER (WHERE check_id <> '"http-open-proxy"' AND j.tool_id <> 'nmapcheck'), '{{}}') AS service_ids
-FROM jobs j
-JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-CROSS JOIN LATERAL jsonb_path_query(a.coverage, '$.checks[*]') AS check_id
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.status = '{JobStatus.COMPLETED}'
-  AND j.category = '{Category.VULNERABILITIES}' AND NOT {is_rerun("j")}
+_IS_CHECK_JOB: Final = f"""j.workspace_id = $1 AND j.status = '{JobStatus.COMPLETED}'
+  AND j.category = '{Category.VULNERABILITIES}' AND NOT {is_rerun("j")}"""
+
+# Jobs are grouped by their lists of checks, because most have the same one.
+_OF_RUN, _OF_SERVICES = (
+    f"""
+SELECT j.tool_id, jsonb_path_query_array(a.coverage, '$.checks[*] ? (@.type() == "string")') AS checks,
+  array_agg(DISTINCT coalesce(j.service_id, j.subject_id)) AS subjects
+FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
+WHERE {_IS_CHECK_JOB} AND {scope} GROUP BY 1, 2
 """
+    for scope in ("j.run_id = $2", "($2::uuid IS NULL OR j.run_id = $2) AND j.service_id = ANY($3::uuid[])")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +38,34 @@ class CheckSummary:
     """Each check counts once per service or host."""
     unchecked: list[str]
     """The services without any check, such as `db.example.com:1521 (oracle-tns)`."""
+    names: list[str]
 
 
 async def summarize_checks(
-    conn: Connection, workspace_id: UUID, run_id: UUID, services: Sequence[ServiceRow]
+    conn: Connection,
+    workspace_id: UUID,
+    run_id: UUID | None,
+    services: Sequence[ServiceRow],
+    *,
+    is_whole_run: bool,
 ) -> CheckSummary:
-    [(distinct, total, service_ids)] = await conn.fetch(_COUNTS, workspace_id, run_id)
-    checked = set(service_ids)
+    """Summarize the checks on `services` by one run or by all retained jobs, or all checks of a whole run."""
+    if run_id and is_whole_run:
+        rows = await conn.fetch(_OF_RUN, workspace_id, run_id)
+    else:
+        rows = await conn.fetch(_OF_SERVICES, workspace_id, run_id, [row.id for row in services])
+    lists: dict[str, list[list[UUID]]] = defaultdict(list)
+    checked: set[UUID] = set()
+    for tool_id, checks, subjects in rows:
+        for check in checks:
+            lists[check].append(subjects)
+        # Neither the proxy test, which every HTTP port gets, nor a silent nmap script vouches for a service.
+        if tool_id != "nmapcheck" and set(checks) - {"http-open-proxy"}:
+            checked.update(subjects)
+    total = sum(len(set().union(*subjects)) for subjects in lists.values())
     unchecked = [
         f"{format_endpoint(row.host, row.port)} ({row.service or 'unknown'})"
         for row in services
         if row.id not in checked
     ]
-    return CheckSummary(distinct, total, unchecked)
+    return CheckSummary(len(lists), total, unchecked, sorted(lists))

@@ -67,21 +67,19 @@ def _render_csv(report: "Report") -> bytes:
     output = io.StringIO()
     writer = csv.writer(output)
     writer.writerow(columns)
-    for finding in (*report.findings, *report.suppressed):
+    for finding in (*report.findings, *report.suppressed, *report.resolved):
         writer.writerow(csv_cell(getattr(finding, column)) for column in columns)
     return output.getvalue().encode()
 
 
 def _render_html(report: "Report") -> bytes:
-    # Findings that differ only in location and evidence share one section.
+    # Findings that differ only in location and evidence share one section, as do those of one upgrade.
     groups = defaultdict(list)
     for row in report.findings:
-        groups[row.severity, row.check_id, row.name, row.description, row.remediation].append(row)
-    exposures = defaultdict(list)
-    for each in report.exposures:
-        exposures[each.subject, each.product, each.version].append(each)
-    template = _load_template()
-    return template.render(report=report, groups=list(groups.values()), exposures=exposures.values()).encode()
+        groups[
+            row.upgrade or (row.severity, row.check_id, row.name, row.description, row.remediation)
+        ].append(row)
+    return _load_template().render(report=report, groups=list(groups.values())).encode()
 
 
 @cache

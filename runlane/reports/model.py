@@ -9,11 +9,11 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.core.errors import Invalid
-from runlane.db import query
+from runlane.db import query, tables
 from runlane.db.connection import Connection
+from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.tables import run_targets, targets
-from runlane.knowledge.exposures import ExposureFilter, ExposureRow, list_exposures
 from runlane.registry.inventory import history, queries
 from runlane.registry.inventory.history import RunDiff
 from runlane.registry.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
@@ -23,9 +23,9 @@ from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
 from runlane.registry.runs.queries import RunSummary, get_run_summary
 from runlane.registry.targets.service import get_target
 from runlane.reports.check_summary import CheckSummary, summarize_checks
+from runlane.reports.overview import SEVERITIES, Overview, build_overview, risk_order
 from runlane.tools.addresses import parse_address
 from runlane.tools.outcomes import JobReason
-from runlane.tools.records import RecordSeverity
 
 MAX_ENTRIES: Final = 50_000
 """Hosts, services or findings per report, which is built in memory."""
@@ -33,11 +33,12 @@ MAX_ENTRIES: Final = 50_000
 FINDING_FIELDS: Final = tuple(
     field.name
     for field in fields(FindingRow)
-    if field.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "resolved_at")
+    if field.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "sources")
 )
-"""The fields that CSV and SARIF export: all but references to other rows and nested or unused values."""
+"""The fields that CSV and SARIF export: all but references to other rows and nested values."""
 
-_SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
+_WHOLE_RUN: Final = frozenset({"run_id", "status", "include_gone"})
+_HOST_FILTERS: Final = _WHOLE_RUN | {"target_id", "asset_id", "host", "project"}
 _SUPPRESSED: Final = (FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE)
 _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 
@@ -46,63 +47,66 @@ _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 class Report:
     """The content of a scan report. The JSON format is this object, serialized.
 
-    `run`, `summary`, `diff` and `checks` are set only in a report about one run.
+    `run` is set only in a report about one run, and `summary` and `diff` only if that is not filtered.
     """
 
     generated_at: datetime
     targets: list[str]
+    filters: dict[str, str]
+    """The filters other than the run, in words."""
+    overview: Overview
+    checks: CheckSummary
+    coverage: list[str]
+    """Further sentences about what was checked."""
     warnings: list[str]
     """Reasons not to take the absence of findings as a clean result."""
     severities: dict[str, int]
     """The number of `findings` of each severity, most severe first."""
     findings: list[FindingRow]
-    """Most severe first."""
+    """Including exposures, the riskiest first."""
     suppressed: list[FindingRow]
     """Accepted risks and false positives."""
-    exposures: list[ExposureRow]
-    """The current exposures of `services`, exploited and severe ones first."""
+    resolved: list[FindingRow]
+    """Empty unless the filters ask for this status."""
     services: list[ServiceRow]
     assets: list[AssetRow]
     """All host names, and the addresses that have a service or a finding."""
     run: RunSummary | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
-    checks: CheckSummary | None = None
 
 
-async def build_report(
-    conn: Connection, workspace_id: UUID, run_id: UUID | None = None, target_id: UUID | None = None
-) -> Report:
-    """Build a report about one run, one target or, if neither ID is given, the whole workspace.
+async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
+    """Build a report of the findings that match `filters`, with their hosts and services.
 
-    A target or workspace report shows the current inventory. A run report shows what the run observed at the
-    time. The exceptions are fields whose past values are not stored, such as a finding's evidence and triage
-    status: these show their current values.
+    It shows the current inventory, without resolved findings unless `filters.status` names them. With a run,
+    it shows what the run observed at the time. The exceptions are fields whose past values are not stored,
+    such as a finding's evidence and triage status: these show their current values.
 
     Raises:
-        NotFound: `run.not_found`, `target.not_found`.
-        Invalid: `report.scope` if both IDs are given; `report.too_large` if the report exceeds its size
-            limit.
+        NotFound: The run, target, asset, project or assignee does not exist.
+        Invalid: `report.too_large`.
     """
-    if run_id is not None and target_id is not None:
-        raise Invalid("A report covers either a run or a target. Specify only one.", code="report.scope")
-    if run_id is not None:
-        return await _build_run_report(conn, workspace_id, run_id)
-    if target_id is not None:
-        await get_target(conn, workspace_id, target_id)
-    unresolved = [status for status in FindingStatus if status is not FindingStatus.RESOLVED]
-    report = await _read_inventory(conn, workspace_id, InventoryFilter(target_id, status=unresolved))
-    if not report.services and not report.findings:
+    if filters.run_id is not None:
+        return await _build_run_report(conn, workspace_id, filters.run_id, filters)
+    report = await _read_inventory(conn, workspace_id, filters)
+    if not report.services and not report.findings and filters.names <= _HOST_FILTERS:
         report.warnings.append("No services are recorded. The targets may not have been scanned or reached.")
     if stale := sum(service.stale_at is not None for service in report.services):
         report.warnings.append(f"Services that no recent scan has confirmed: {stale}.")
     return report
 
 
-async def _build_run_report(conn: Connection, workspace_id: UUID, run_id: UUID) -> Report:
+async def _build_run_report(
+    conn: Connection, workspace_id: UUID, run_id: UUID, filters: InventoryFilter
+) -> Report:
     run = await get_run_summary(conn, workspace_id, run_id)
     summary = await get_run_outcome(conn, workspace_id, run_id, MAX_ENTRIES)
-    report = await _read_inventory(conn, workspace_id, InventoryFilter(run_id=run_id, include_gone=True))
+    report = await _read_inventory(conn, workspace_id, replace(filters, include_gone=True))
+    if filters.names - _WHOLE_RUN:  # The run's gaps and changes would name other people's hosts.
+        if summary.warning or summary.gaps:
+            report.warnings.append("The run did not scan everything. Its unfiltered report has the details.")
+        return replace(report, run=run)
     if summary.warning:
         report.warnings.insert(0, summary.warning)
     elif not report.services and not report.findings:
@@ -125,36 +129,84 @@ async def _build_run_report(conn: Connection, workspace_id: UUID, run_id: UUID) 
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
-    report = replace(report, checks=await summarize_checks(conn, workspace_id, run_id, report.services))
     return replace(report, run=run, summary=summary, diff=await history.diff_run(conn, workspace_id, run_id))
 
 
 async def _read_inventory(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
-    findings = await _read_all(conn, workspace_id, filters, queries.list_findings, "findings")
-    services = await _read_all(conn, workspace_id, filters, queries.list_services, "services")
-    assets = await _read_all(conn, workspace_id, filters, queries.list_assets, "hosts")
-    findings.sort(key=lambda row: (_SEVERITIES.index(row.severity), row.name, row.location))
-    active = [row for row in findings if row.status not in _SUPPRESSED]
+    described = await _describe_filters(conn, workspace_id, filters)
+    unresolved = [status for status in FindingStatus if status is not FindingStatus.RESOLVED]
+    wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
+    findings = await _read_all(conn, workspace_id, wanted, queries.list_findings, "findings")
+    services, assets = await _read_hosts(conn, workspace_id, filters, findings)
+    findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
+    findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
+    fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
+    checks = await summarize_checks(
+        conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
+    )
+    active = [row for row in findings if row.status not in (*_SUPPRESSED, *fixed)]
     in_use = {row.asset_id for row in services} | {row.asset_id for row in findings}
     hosts = [row for row in assets if row.id in in_use or parse_address(row.value) is None]
     scope = await query.fetch_records(
         conn,
-        select(targets.c.value, targets.c.deleted_at).where(
+        select(targets.c.id, targets.c.value, targets.c.deleted_at).where(
             targets.c.workspace_id == workspace_id, _is_in_scope(workspace_id, filters)
         ),
     )
+    if filters.target_id is None and filters.names - _WHOLE_RUN:
+        owners = {row.target_id for row in assets}
+        scope = [row for row in scope if row["id"] in owners]
     deleted = [row["value"] for row in scope if row["deleted_at"]]
     return Report(
         generated_at=datetime.now(UTC),
         targets=sorted((row["value"] for row in scope), key=_host_order),
         warnings=[f"The results of deleted targets are omitted: {', '.join(deleted)}."] if deleted else [],
-        severities={name: sum(row.severity == name for row in active) for name in _SEVERITIES},
+        severities={name: sum(row.severity == name for row in active) for name in SEVERITIES},
         findings=active,
         suppressed=[row for row in findings if row.status in _SUPPRESSED],
-        exposures=await _read_exposures(conn, workspace_id, filters, services),
+        resolved=[row for row in findings if row.status in fixed],
+        filters=described,
+        overview=await build_overview(conn, workspace_id, filters, active),
+        checks=checks,
+        coverage=[]
+        if filters.names <= _HOST_FILTERS
+        else ["Only hosts that match the filters are included."],
         services=sorted(services, key=lambda row: (_host_order(row.host), row.port)),
         assets=sorted(hosts, key=lambda row: _host_order(row.value)),
     )
+
+
+async def _read_hosts(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: list[FindingRow]
+) -> tuple[list[ServiceRow], list[AssetRow]]:
+    """Read the services and hosts in scope. A filter on findings leaves only the hosts of its matches."""
+    narrowing = filters.names - _HOST_FILTERS
+    scope = replace(
+        filters.without(*narrowing), asset_ids={row.asset_id for row in findings} if narrowing else None
+    )
+    services = await _read_all(conn, workspace_id, scope, queries.list_services, "services")
+    return services, await _read_all(conn, workspace_id, scope, queries.list_assets, "hosts")
+
+
+async def _describe_filters(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> dict[str, str]:
+    values = {name: getattr(filters, name) for name in sorted(filters.names - {"run_id", "include_gone"})}
+    if target_id := values.pop("target_id", None):
+        values["target"] = (await get_target(conn, workspace_id, target_id)).value
+    if asset_id := values.pop("asset_id", None):
+        host = select(tables.assets.c.value).filter_by(workspace_id=workspace_id, id=asset_id)
+        values["host"] = require_found(await query.fetch_value(conn, host), "asset", asset_id)
+    if service_id := values.pop("service_id", None):
+        service = await queries.get_service(conn, workspace_id, service_id)
+        values |= {"host": service.host, "port": service.port}
+    if filters.project:
+        project = queries.select_project(workspace_id, filters.project)
+        values["project"] = await query.fetch_value(conn, project.with_only_columns(tables.projects.c.name))
+    if filters.since:
+        values["since"] = f"{filters.since:%Y-%m-%d %H:%M} UTC"
+    return {
+        name: ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+        for name, value in values.items()
+    }
 
 
 async def _read_all(
@@ -173,21 +225,10 @@ async def _read_all(
     return [replace(row, **seen.get(row.id, {})) for row in page.items]
 
 
-async def _read_exposures(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, services: list[ServiceRow]
-) -> list[ExposureRow]:
-    scope = ExposureFilter(target_id=filters.target_id, run_id=filters.run_id)
-    page = await list_exposures(conn, workspace_id, scope, PageRequest(MAX_ENTRIES))
-    if page.next is not None:
-        raise _too_large("exposures")
-    reported = {row.id for row in services}
-    return [row for row in page.items if row.service_id in reported]
-
-
 def _too_large(noun: str) -> Invalid:
     detail = (
         f"The report has more than {MAX_ENTRIES} {noun}. "
-        "Report on one target, or use list commands such as `runlane finding list`."
+        "Narrow it with a filter, or use list commands such as `runlane finding list`."
     )
     return Invalid(detail, code="report.too_large")
 

@@ -94,7 +94,7 @@ def _message(text: str) -> dict[str, str]:
 
 def _notifications(report: Report) -> Iterator[str]:
     yield from report.warnings
-    if report.checks and report.checks.unchecked:
+    if report.checks.unchecked:
         yield f"No check ran on: {', '.join(report.checks.unchecked)}"
     for gap in report.summary.gaps if report.summary else ():
         subjects = ", ".join(each.subject for each in gap.subjects)

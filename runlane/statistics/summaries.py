@@ -204,11 +204,11 @@ WITH counted AS MATERIALIZED (
     WHERE a.workspace_id = g.workspace_id AND a.target_id = g.target_id AND a.gone_at IS NULL
   ) AS live
   CROSS JOIN LATERAL (
-    SELECT count(*) FILTER (WHERE v.severity = 'info') AS info,
-           count(*) FILTER (WHERE v.severity = 'low') AS low,
-           count(*) FILTER (WHERE v.severity = 'medium') AS medium,
-           count(*) FILTER (WHERE v.severity = 'high') AS high,
-           count(*) FILTER (WHERE v.severity = 'critical') AS critical
+    SELECT count(*) FILTER (WHERE v.effective_severity = 'info') AS info,
+           count(*) FILTER (WHERE v.effective_severity = 'low') AS low,
+           count(*) FILTER (WHERE v.effective_severity = 'medium') AS medium,
+           count(*) FILTER (WHERE v.effective_severity = 'high') AS high,
+           count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
     FROM assets a
     JOIN vulnerabilities v ON v.workspace_id = a.workspace_id AND v.asset_id = a.id
     WHERE a.workspace_id = g.workspace_id AND a.target_id = g.target_id AND v.{IS_OPEN}

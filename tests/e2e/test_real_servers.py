@@ -249,7 +249,8 @@ async def scan(installation: Installation, folder: Path, *, changed: bool) -> Sn
             services={f"{row['host']}:{row['port']}": row for row in items("/v1/services")},
             urls={str(row["url"]) for row in items("/v1/urls")},
             findings={
-                f"{row['check_id']} {row['location']}": str(row["status"]) for row in items("/v1/findings")
+                f"{row['check_id']} {row['location']}": str(row["status"])
+                for row in items("/v1/findings", {"status": "any"})
             },
             nmap=scan_with_nmap(changed=changed),
             access_log=(folder / "access.log").read_text(),

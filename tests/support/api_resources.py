@@ -63,7 +63,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
 
 BODIES: Mapping[str, dict[str, object]] = {
     **{path: body for _, path, body in CREATE_REQUESTS.values()},
-    "/v1/findings/{finding_id}/status": {"status": "accepted", "reason": "mine"},
+    "/v1/findings/{finding_id}/triage": {"status": "accepted", "reason": "mine"},
     "/v1/integrations/{integration_id}": {"name": "mine"},
     "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},
     "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
@@ -78,7 +78,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/runs/{run_id}/steps/{step_id}/priority": {"priority": "high"},
     "/v1/schedules/{schedule_id}": {"name": "mine"},
     "/v1/targets/{target_id}/network": {"network": None},
-    "/v1/findings/status": {"status": "accepted", "reason": "mine"},
+    "/v1/findings/triage": {"status": "accepted", "reason": "mine"},
     "/v1/runs": {"definition": DEFINITION},
     "/v1/schedules": {"name": "mine", "every_s": 3_600, "definition": DEFINITION},
     "/v1/targets": {"value": "10.1.0.1"},

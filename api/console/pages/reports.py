@@ -23,6 +23,7 @@ from api.console.components import (
 from api.console.formatting import humanize, with_query
 from api.console.forms import Field, Form
 from api.console.routing import Context, action, page
+from api.inventory.schemas import FindingFilters
 from api.reports import routes as rest
 from api.reports.schemas import ReportQuery
 from api.runs.routes import get_run
@@ -91,11 +92,15 @@ async def show_changes(context: Context, run_id: UUID) -> View:
 
 @action("/report", Scope.INVENTORY_READ, "Download report")
 async def download_report(context: Context) -> Form:
-    subject = next((name for name in ("run", "target") if name in context.values), "workspace")
+    given = {name: values for name in FindingFilters.model_fields if (values := context.values.get(name))}
+    scope = [
+        f"this {name}" if name in ("run", "target", "asset", "service") else f"{name} {', '.join(values)}"
+        for name, values in given.items()
+    ]
     formats = Field("format", help="", choices={name: name.upper() for name in ReportFormat}, default="html")
-    fields = [formats, Field("run", kind="hidden"), Field("target", kind="hidden")]
+    fields = [formats, *(Field(name, kind="hidden") for name in given)]
     return Form(
-        f"The report covers the findings and inventory of this {subject}.",
+        f"The report covers {'; '.join(scope) or 'the whole workspace'}.",
         partial(rest.download_report, context.access),
         model=ReportQuery,
         fields=fields,

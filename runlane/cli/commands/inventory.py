@@ -1,4 +1,4 @@
-"""Commands for scan results: assets, services, URLs, screenshots and findings."""
+"""Commands for scan results: assets, services, URLs and screenshots."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -36,7 +36,6 @@ Ports = Annotated[
 Product = Annotated[str | None, typer.Option("--product", help="Filter by part of the product and version.")]
 Technology = Annotated[str | None, typer.Option("--technology", help="Filter by part of a web technology.")]
 Title = Annotated[str | None, typer.Option("--title", help="Filter by part of the page title.")]
-Severity = Annotated[list[str] | None, typer.Option("--severity", help="Filter by severity. Repeatable.")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,15 +70,6 @@ _LISTS: Final = {
         (Column("URL", "url"), Column("STATUS", "status"), Column("TYPE", "content_type")),
     ),
 }  # fmt: skip
-_FINDINGS: Final = (
-    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
-    Column("STATUS", "status"), Column("LAST SEEN", "last_seen"), Column("ID", "id"),
-)  # fmt: skip
-_FINDING_SECTIONS: Final = ("description", "evidence", "reproduction", "remediation", "triage")
-_NOT_FINDING_DETAILS: Final = (
-    *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "asset_id",
-    "service_id", "host", "port", "url",
-)  # fmt: skip
 _SERVICE_FIELDS: Final = (
     "id", "host", "address", "port", "protocol", "is_tls", "service", "product", "version", "cpe", "banner",
     "url", "status", "final_url", "title", "server", "technologies", "favicon_sha256", "body_sha256",
@@ -99,11 +89,6 @@ def register(app: typer.Typer) -> None:
         if noun == "service":
             group.command("show")(show_service)
         app.add_typer(group, name=noun)
-    findings = typer.Typer(no_args_is_help=True, help="List and triage vulnerabilities.")
-    findings.command("list")(list_findings)
-    findings.command("show")(show_finding)
-    findings.command("triage")(triage_findings)
-    app.add_typer(findings, name="finding")
 
 
 def delete_asset(
@@ -133,61 +118,6 @@ def _resolve_asset(client: ApiClient, asset: str, target: str | None) -> str:
     return ids[0]
 
 
-def list_findings(
-    target: Target = None,
-    run: Run = None,
-    host: Host = None,
-    port: Ports = None,
-    product: Product = None,
-    technology: Technology = None,
-    title: Title = None,
-    severity: Severity = None,
-    status: Annotated[
-        list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
-    ] = None,
-    check: Annotated[str | None, typer.Option("--check", help="Filter by check ID.")] = None,
-    cve: Annotated[str | None, typer.Option("--cve", help="Filter by CVE ID.")] = None,
-    limit: Limit = 50,
-    sort: Sort = "-severity",
-    as_json: JsonFlag = False,
-) -> None:
-    """List findings, most severe first."""
-    query = _build_query(
-        target,
-        run,
-        port,
-        host=host,
-        product=product,
-        technology=technology,
-        title=title,
-        severity=severity,
-        status=status,
-        check=check,
-        cve=cve,
-    )
-    print_list(Listing("/v1/findings", _FINDINGS, limit, sort, as_json), query)
-
-
-def show_finding(
-    finding: Annotated[str, typer.Argument(help="Finding ID, ID suffix or @last.")], as_json: JsonFlag = False
-) -> None:
-    """Show a finding with its evidence and remediation."""
-    with open_client() as client:
-        found = client.get(f"/v1/findings/{client.resolve('/v1/findings', finding)}")
-    if as_json:
-        print_json(found)
-        return
-    _print_details(found, [name for name in found if name not in _NOT_FINDING_DETAILS])
-    for name in _FINDING_SECTIONS:
-        _print_section(name.capitalize(), found[name])
-    _print_section("References", found["reference_urls"])
-    for each in get_field(found, "advisories", list[Json]):
-        _print_section(
-            f"Advisories on {each['subject']}",
-            {key: each[key] for key in ("title", "severity", "exploitation")},
-        )
-
-
 def show_service(
     service: Annotated[str, typer.Argument(help="HOST:PORT, ID or ID suffix.")], as_json: JsonFlag = False
 ) -> None:
@@ -198,12 +128,12 @@ def show_service(
         print_json(found)
         return
     response = get_field(found, "response", Json) if found["response"] else {}
-    _print_details(response | found, _SERVICE_FIELDS)
-    _print_section("Certificate", found["tls"])
+    print_details(response | found, _SERVICE_FIELDS)
+    print_section("Certificate", found["tls"])
     if response:
         redirects = get_field(response, "redirects", list[Json])
-        _print_section("Redirects", [f"{hop['status']} {hop['url']}" for hop in redirects])
-        _print_section("Headers", response["headers"])
+        print_section("Redirects", [f"{hop['status']} {hop['url']}" for hop in redirects])
+        print_section("Headers", response["headers"])
 
 
 def _resolve_service(client: ApiClient, text: str) -> str:
@@ -219,12 +149,12 @@ def _resolve_service(client: ApiClient, text: str) -> str:
     return ids[0]
 
 
-def _print_details(entry: Json, names: Iterable[str]) -> None:
+def print_details(entry: Json, names: Iterable[str]) -> None:
     present = (name for name in names if entry.get(name) not in (None, []))
     print_fields([(name.replace("_", " ").upper(), _join(entry[name])) for name in present])
 
 
-def _print_section(heading: str, content: object) -> None:
+def print_section(heading: str, content: object) -> None:
     if not content:
         return
     if isinstance(content, dict):
@@ -236,29 +166,6 @@ def _print_section(heading: str, content: object) -> None:
 
 def _join(value: object) -> object:
     return ", ".join(value) if isinstance(value, list) else value
-
-
-def triage_findings(
-    status: Annotated[
-        str, typer.Argument(help="One of: open, confirmed, resolved, accepted or false_positive.")
-    ],
-    findings: Annotated[list[str], typer.Argument(metavar="ID...", help="IDs or ID suffixes.")],
-    reason: Annotated[str, typer.Option("--reason", help="Reason to record in the audit log.")],
-    as_json: JsonFlag = False,
-) -> None:
-    """Set the status of findings.
-
-    Later scans do not change this status, with one exception: a resolved finding is reopened if a scan
-    detects it again.
-    """
-    with open_client() as client:
-        ids = [client.resolve("/v1/findings", each) for each in findings]
-        body: Json = {"status": status, "reason": reason}
-        if len(ids) == 1:
-            result = client.post(f"/v1/findings/{ids[0]}/status", body)
-        else:
-            result = client.post("/v1/findings/status", {**body, "findings": [*ids]})
-    print_result(result, f"Findings updated: {result['changed']}.", as_json=as_json)
 
 
 def download_screenshot(

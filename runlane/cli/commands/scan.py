@@ -1,24 +1,19 @@
-"""The `runlane scan` and `runlane report` commands."""
+"""The `runlane scan` command."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from runlane.cli.client import open_client, state_dir
+from runlane.cli.client import state_dir
 from runlane.cli.commands.local import StateDir
 from runlane.cli.options import DEFAULT_DEFINITION, Allow, Definition, JsonFlag, Options
-from runlane.cli.output import escape_controls, note
-from runlane.cli.reports import download_report, infer_format, require_writable, write_report
 from runlane.core.rate import MAX_RATE
-from runlane.reports.formats import ReportFormat
 
 
 def register(app: typer.Typer) -> None:
-    """Add the `scan` and `report` commands to the `runlane` CLI."""
+    """Add the `scan` command to the `runlane` CLI."""
     app.command("scan")(scan)
-    app.command("report")(report)
 
 
 def scan(
@@ -107,36 +102,3 @@ def scan(
         fail_on=fail_on,
     )
     raise typer.Exit(run_scan(request, state or state_dir(), as_json=as_json))
-
-
-def report(
-    run: Annotated[
-        str | None, typer.Option("--run", help="Report on a run (ID, ID suffix or @last).")
-    ] = None,
-    target: Annotated[
-        str | None, typer.Option("--target", "-t", help="Report on a target (value or ID).")
-    ] = None,
-    output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Defaults to standard output.")
-    ] = None,
-    report_format: Annotated[
-        ReportFormat | None,
-        typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
-    ] = None,
-) -> None:
-    """Export the report of a run, a target or the workspace."""
-    if output is not None:
-        require_writable(output)
-        report_format = report_format or infer_format(output)
-    with open_client() as client:
-        scope = {} if run is None else {"run": client.resolve("/v1/runs", run)}
-        if target is not None:
-            scope["target"] = client.resolve_target(target)
-        body = download_report(client, scope, report_format or ReportFormat.JSON)
-    if output is not None:
-        write_report(output, body)
-        note(f"Wrote {output}.")
-    elif sys.stdout.isatty():
-        print(*map(escape_controls, body.decode().splitlines()), sep="\n")
-    else:
-        sys.stdout.buffer.write(body)

@@ -41,6 +41,8 @@ from runlane.db.tables.inboxes import (
 from runlane.db.tables.inventory import (
     asset_services,
     assets,
+    finding_activity,
+    finding_counts,
     http_responses,
     port_observations,
     ports,
@@ -128,7 +130,7 @@ __all__ = [
     "blackout_windows", "bus_state", "commands", "config_profiles", "connectors", "daily_statistics",
     "dead_letters", "definition_versions", "deliveries", "delivery_attempts", "delivery_windows",
     "dispatches", "exclusions", "exposures",
-    "gateway_replicas", "http_responses", "idempotency_keys",
+    "finding_activity", "finding_counts", "gateway_replicas", "http_responses", "idempotency_keys",
     "integration_secrets", "integrations", "internal_networks", "job_attempts", "job_error_logs",
     "job_histories", "job_results", "jobs",
     "knowledge_articles", "knowledge_artifacts", "knowledge_claims", "knowledge_docs", "knowledge_names",

@@ -140,6 +140,15 @@ technologies = table(
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )
 
+_RANK = "array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))"
+_OBSERVED = "CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id END"
+OPEN_RISK = 10_000_000
+_RISK = (
+    f"(status IN ('open', 'confirmed'))::int * {OPEN_RISK}"
+    " + (verdict IS DISTINCT FROM 'possible')::int * 2000000"
+    f" + is_exploited::int * 1000000 + {_RANK} * 100000 + (coalesce(epss_score, 0) * 10000)::int"
+)
+
 # A finding on a host, on a service (`port` is set) or at a URL (`url` is set too).
 vulnerabilities = table(
     "vulnerabilities",
@@ -151,12 +160,24 @@ vulnerabilities = table(
     nullable("tool_id", sa.Text),
     required("check_id", sa.Text),
     required("name", sa.Text),
-    required("severity", sa.Text),
+    required("severity", sa.Text),  # As reported by the tool or advisory.
+    nullable("severity_override", sa.Text),
     required(
-        "severity_rank",
-        sa.Integer,
-        sa.Computed("array_position('{info,low,medium,high,critical}'::text[], severity)", persisted=True),
+        "effective_severity", sa.Text, sa.Computed("coalesce(severity_override, severity)", persisted=True)
     ),
+    required("severity_rank", sa.Integer, sa.Computed(_RANK, persisted=True)),
+    required("risk", sa.Integer, sa.Computed(_RISK, persisted=True)),  # The order of the triage queue.
+    required("group_key", sa.Text, sa.Computed("left(coalesce(upgrade, check_id), 250)", persisted=True)),
+    # Its entry in `run_observations`. A run sees an exposure by seeing its service.
+    nullable("observed_id", sa.Uuid, sa.Computed(_OBSERVED, persisted=True)),
+    required("is_exploited", sa.Boolean, default="false"),
+    # These six are set for an exposure: a finding that was inferred from a version and an advisory.
+    nullable("verdict", sa.Text),
+    nullable("upgrade", sa.Text),  # The title of the exposures that one upgrade closes.
+    nullable("product", sa.Text),
+    nullable("version", sa.Text),
+    nullable("fixed_in", sa.Text),
+    required("sources", JSONB, default="'[]'"),
     nullable("url", sa.Text),
     required("fingerprint", sa.LargeBinary),  # SHA-256 of the asset, check, location and discriminator.
     nullable("port", sa.Integer),
@@ -179,6 +200,9 @@ vulnerabilities = table(
     required("cwe", ARRAY(sa.Text), default="'{}'"),
     required("status", sa.Text, default="'open'"),
     nullable("triage", JSONB),  # Manual triage (by, reason, at); NULL if scans set the status.
+    nullable("assignee_id", sa.Uuid),
+    nullable("due_on", sa.Date),
+    nullable("accepted_until", sa.Date),
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
@@ -189,8 +213,49 @@ vulnerabilities = table(
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("service_id", "asset_services", ondelete="SET NULL"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
-    index("vulnerabilities_by_severity", "workspace_id, severity_rank, id"),
+    tenant_fk("assignee_id", "members", ondelete="SET NULL"),
+    index("vulnerabilities_by_risk", "workspace_id, risk, id"),
+    index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
+    index("vulnerabilities_by_group", "group_key, workspace_id, risk, id"),
+    index("vulnerabilities_observed", "observed_id"),
+    index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
+    index("vulnerabilities_first_seen", "first_seen"),
+    index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
+    index("vulnerabilities_due", "workspace_id, risk, id", where="due_on IS NOT NULL"),
+    index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),
+)
+
+# An entry in a finding's timeline. A trigger adds the automatic status changes, which have no actor.
+finding_activity = table(
+    "finding_activity",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("finding_id", sa.Uuid),
+    nullable("actor", sa.Text),
+    required("changes", JSONB),  # New values by field name.
+    nullable("comment", sa.Text),
+    created_at(),
+    tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
+    index("finding_activity_finding", "finding_id, id"),
+)
+
+# The number of findings with these values, kept by triggers. Concurrent writers leave several rows for the
+# same values, even negative ones, so always read the sum.
+finding_counts = table(
+    "finding_counts",
+    uuid_pk(),
+    workspace_id(),
+    required("group_key", sa.Text),
+    required("risk", sa.Integer),
+    required("status", sa.Text),
+    required("severity_rank", sa.Integer),
+    required("is_exploited", sa.Boolean),
+    nullable("verdict", sa.Text),
+    nullable("assignee_id", sa.Uuid),
+    nullable("due_on", sa.Date),
+    required("findings", sa.Integer),
+    index("finding_counts_group", "workspace_id, group_key, risk"),
 )
 
 # An asset, service or finding that a run saw, or was the first to miss.

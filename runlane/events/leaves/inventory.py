@@ -125,6 +125,9 @@ class VulnerabilityEvents(Branch):
     resolved: Final = transient(
         "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
     )
+    updated: Final = transient(
+        "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True
+    )
     bulk_updated: Final = audited(
         "vulnerability.bulk_updated", inventory.VulnerabilitiesUpdated, Severity.INFO, _TRIAGE, outbound=True
     )

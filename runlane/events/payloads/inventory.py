@@ -99,7 +99,7 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A scan marked a finding as resolved, or detected a finding again and reopened it."""
+    """A finding was resolved or reopened by a scan, or because its acceptance expired."""
 
     run_id: UUID | None = None
 
@@ -110,6 +110,13 @@ class VulnerabilityStatusUpdated(VulnerabilityPayload):
     before: Text
     after: Text
     reason: Text | None
+
+
+class VulnerabilityUpdated(VulnerabilityPayload):
+    """An operator commented on a finding, or changed its assignee, due date, severity or expiry."""
+
+    changes: tuple[Text, ...]
+    comment: Text | None
 
 
 class VulnerabilitiesUpdated(Payload):

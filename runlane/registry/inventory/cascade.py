@@ -62,7 +62,7 @@ UPDATE vulnerabilities o SET status = 'resolved', resolved_at = {_PARENT_CLOSED_
 FROM {_ASSETS}
 WHERE {_OF_ASSET} AND o.{IS_OPEN}
   AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
-RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.severity, o.resolved_at AS at
+RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, o.resolved_at AS at
 """
 
 _REMOVE_TECHNOLOGIES: Final = f"""

@@ -98,7 +98,8 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
   triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
   {entry_presence_sql("v", "resolved_at")}
-RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
+RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, v.fingerprint,
+          v.last_seen AS at,
           old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 """
 
@@ -131,7 +132,8 @@ WITH missing AS (
       resolved_at = CASE WHEN v.missed + m.misses >= $2 THEN m.observed_at END
   FROM missing m
   WHERE v.id = m.id AND v.{IS_OPEN}
-  RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.resolved_at AS at, m.run_id
+  RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity,
+            v.resolved_at AS at, m.run_id
 )
 SELECT * FROM counted WHERE at IS NOT NULL
 """

@@ -78,7 +78,8 @@ _RESOLVE_FINDINGS: Final = (
         """status = CASE WHEN o.missed + s.misses >= $6 THEN 'resolved' ELSE o.status END,
            triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
     )
-    + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.severity, o.resolved_at AS at, s.run_id"
+    + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, "
+    "o.resolved_at AS at, s.run_id"
 )
 
 

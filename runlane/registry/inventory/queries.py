@@ -1,8 +1,8 @@
 """Paginated queries for assets, services, URLs, findings and screenshots."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import datetime
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, fields
+from datetime import date, datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,6 +18,9 @@ from runlane.db.tables import (
     asset_services,
     assets,
     http_responses,
+    members,
+    project_assets,
+    projects,
     run_observations,
     screenshots,
     targets,
@@ -26,7 +29,8 @@ from runlane.db.tables import (
     urls,
     vulnerabilities,
 )
-from runlane.registry.inventory.triage import FindingStatus
+from runlane.db.tables.inventory import OPEN_RISK
+from runlane.registry.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
 from runlane.tools.addresses import Address
 from runlane.tools.records import RecordSeverity
 
@@ -40,6 +44,8 @@ _SEARCHED: Final = frozenset(
     {"addresses", "address", "url", "name", "check_id", "cve", "title", "banner", "product", "server"}
 )
 
+UNASSIGNED: Final = "none"
+
 ASSET_ORDERS: Final[Orders] = {
     "created_at": (assets.c.id,),
     "last_seen": (assets.c.last_seen, assets.c.id),
@@ -52,9 +58,10 @@ SERVICE_ORDERS: Final[Orders] = {
 }
 URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.last_seen, urls.c.id)}
 FINDING_ORDERS: Final[Orders] = {
+    "risk": (vulnerabilities.c.risk, vulnerabilities.c.id),
     "created_at": (vulnerabilities.c.id,),
     "last_seen": (vulnerabilities.c.last_seen, vulnerabilities.c.id),
-    "severity": (vulnerabilities.c.severity_rank, vulnerabilities.c.id),
+    "severity": (vulnerabilities.c.severity_rank, vulnerabilities.c.risk, vulnerabilities.c.id),
 }
 SCREENSHOT_ORDERS: Final[Orders] = {
     "created_at": (screenshots.c.id,),
@@ -84,8 +91,30 @@ class InventoryFilter:
     title: str | None = None
     check: str | None = None
     cve: str | None = None
+    project: str | None = None
+    """A project's name or ID."""
+    asset_ids: Collection[UUID] | None = None
+    service_id: UUID | None = None
+    group: str | None = None
+    kind: str | None = None
+    """`exposure`, or `finding` for what a scanner reported."""
+    verdict: Sequence[str] = ()
+    assignee: str | None = None
+    """A member's email address or user name, or `UNASSIGNED`."""
+    exploited: bool | None = None
+    overdue: bool | None = None
+    since: datetime | None = None
+    """The earliest time at which a finding was first seen."""
     search: str | None = None
     """A case-insensitive part of the host name or of the entry's columns in `_SEARCHED`."""
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the fields that are set."""
+        return {each.name for each in fields(self) if getattr(self, each.name) not in (each.default, [])}
+
+    def without(self, *names: str) -> "InventoryFilter":
+        return InventoryFilter(**{name: getattr(self, name) for name in self.names - set(names)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +189,9 @@ class FindingRow(_EntryRow):
     check_id: str
     name: str
     severity: str
+    """`severity_override` if it is set, or else `reported_severity`."""
+    reported_severity: str
+    severity_override: str | None
     location: str
     """The URL, `host:port` or host."""
     url: str | None
@@ -183,6 +215,18 @@ class FindingRow(_EntryRow):
     status: FindingStatus
     triage: dict[str, object] | None
     resolved_at: datetime | None
+    assignee: str | None
+    due_on: date | None
+    is_overdue: bool
+    accepted_until: date | None
+    is_exploited: bool
+    group_key: str
+    verdict: str | None
+    upgrade: str | None
+    product: str | None
+    version: str | None
+    fixed_in: str | None
+    sources: list[dict[str, object]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,6 +257,7 @@ class StoredScreenshot:
 async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[AssetRow]:
+    await require_known_names(conn, workspace_id, filters)
     statement = select(*query.columns(assets, AssetRow)).where(*_conditions(assets, workspace_id, filters))
     if not filters.include_gone:
         statement = statement.where(assets.c.gone_at.is_(None))
@@ -222,6 +267,7 @@ async def list_assets(
 async def list_services(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[ServiceRow]:
+    await require_known_names(conn, workspace_id, filters)
     statement = _select_with_asset(asset_services, ServiceRow, technologies=_technologies())
     statement = statement.where(*_conditions(asset_services, workspace_id, filters))
     if not filters.include_gone:
@@ -232,6 +278,7 @@ async def list_services(
 async def list_urls(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[UrlRow]:
+    await require_known_names(conn, workspace_id, filters)
     statement = _select_with_asset(urls, UrlRow).where(*_conditions(urls, workspace_id, filters))
     if not filters.include_gone:
         statement = statement.where(urls.c.gone_at.is_(None))
@@ -242,26 +289,97 @@ async def list_findings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[FindingRow]:
     """List findings, including resolved ones unless `filters.status` excludes them."""
-    statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION)
-    statement = statement.where(*_conditions(vulnerabilities, workspace_id, filters))
-    ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
-    if filters.severity:
-        statement = statement.where(vulnerabilities.c.severity_rank.in_(ranks))
-    if filters.status:
-        statement = statement.where(vulnerabilities.c.status.in_(filters.status))
-    if filters.check is not None:
-        statement = statement.where(func.lower(vulnerabilities.c.check_id) == filters.check.lower())
-    if filters.cve is not None:
-        statement = statement.where(vulnerabilities.c.cve.contains([filters.cve.upper()]))
-    fixed = [vulnerabilities.c.severity_rank] if len(ranks) == 1 else []
+    await require_known_names(conn, workspace_id, filters)
+    fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
+    statement = select_findings(workspace_id, filters)
     return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
+
+
+def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any]) -> Statement:
+    """Select `columns`, or else those of `FindingRow`, of the matching findings joined with their assets."""
+    v = vulnerabilities.c
+    statement = _select_with_asset(
+        vulnerabilities,
+        FindingRow,
+        location=_LOCATION,
+        severity=v.effective_severity,
+        reported_severity=v.severity,
+        assignee=ASSIGNEE,
+        is_overdue=is_overdue(vulnerabilities),
+    )
+    conditions = _conditions(vulnerabilities, workspace_id, filters)
+    conditions += facet_conditions(vulnerabilities, workspace_id, filters).values()
+    if filters.check is not None:
+        conditions.append(func.lower(v.check_id) == filters.check.lower())
+    if filters.cve is not None:
+        conditions.append(v.cve.contains([filters.cve.upper()]))
+    if filters.service_id is not None:
+        conditions.append(v.service_id == filters.service_id)
+    if filters.group is not None:
+        conditions.append(v.group_key == filters.group)
+    if filters.since is not None:
+        conditions.append(v.first_seen >= filters.since)
+    if filters.status and set(filters.status) <= set(OPEN_STATUSES):
+        # Redundant, but it ends an index scan at the last possible match.
+        conditions.append(v.risk >= OPEN_RISK)
+    elif filters.status and set(filters.status).isdisjoint(OPEN_STATUSES):
+        conditions.append(v.risk < OPEN_RISK)
+    return (statement.with_only_columns(*columns) if columns else statement).where(*conditions)
+
+
+def facet_conditions(
+    table: FromClause, workspace_id: UUID, filters: InventoryFilter
+) -> dict[str, query.Condition]:
+    """Build the conditions, by filter name, that apply to both `vulnerabilities` and `finding_counts`."""
+    conditions: dict[str, query.Condition] = {}
+    if filters.severity:
+        ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
+        conditions["severity"] = table.c.severity_rank.in_(ranks)
+    if filters.status:
+        conditions["status"] = table.c.status.in_(filters.status)
+    if filters.verdict:
+        conditions["verdict"] = table.c.verdict.in_(filters.verdict)
+    if filters.kind is not None:
+        is_exposure = table.c.verdict.is_not(None)
+        conditions["kind"] = is_exposure if filters.kind == "exposure" else ~is_exposure
+    if filters.assignee is not None:
+        member = _select_member(workspace_id, filters.assignee).scalar_subquery()
+        conditions["assignee"] = table.c.assignee_id == (None if filters.assignee == UNASSIGNED else member)
+    if filters.exploited is not None:
+        conditions["exploited"] = table.c.is_exploited == filters.exploited
+    if filters.overdue is not None:
+        conditions["overdue"] = is_overdue(table) if filters.overdue else ~is_overdue(table)
+    return conditions
+
+
+def is_overdue(table: FromClause) -> query.Condition:
+    return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
+
+
+async def require_known_names(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> None:
+    """Raise `NotFound` for a mistyped project or assignee, which would seem to have no findings."""
+    if filters.project is not None:
+        found = await query.fetch_value(conn, select_project(workspace_id, filters.project))
+        require_found(found, "project", filters.project, "See `runlane project list`.")
+    if filters.assignee and filters.assignee != UNASSIGNED:
+        found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
+        require_found(found, "member", filters.assignee, "See `runlane member list`.")
+
+
+def select_project(workspace_id: UUID, name: str) -> Statement:
+    is_named = (projects.c.name == name) | (cast(projects.c.id, Text) == name)
+    return (
+        select(projects.c.id).filter_by(workspace_id=workspace_id, deleted_at=None).where(is_named).limit(1)
+    )
+
+
+def _select_member(workspace_id: UUID, subject: str) -> Statement:
+    return select(members.c.id).filter_by(workspace_id=workspace_id, subject=subject)
 
 
 async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> FindingRow:
     """Return a finding, or raise `finding.not_found`."""
-    statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION).where(
-        vulnerabilities.c.id == finding_id, *_conditions(vulnerabilities, workspace_id, InventoryFilter())
-    )
+    statement = select_findings(workspace_id, InventoryFilter()).where(vulnerabilities.c.id == finding_id)
     row = await query.fetch_optional(conn, statement, FindingRow)
     return require_found(row, "finding", finding_id, "See `runlane finding list`.")
 
@@ -288,6 +406,7 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
 async def list_screenshots(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[ScreenshotRow]:
+    await require_known_names(conn, workspace_id, filters)
     columns = query.columns(
         screenshots, ScreenshotRow, asset_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
     )
@@ -337,6 +456,14 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         conditions.append(
             _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), filters.search)
         )
+    if filters.asset_ids is not None:
+        conditions.append(query.any_of(assets.c.id, filters.asset_ids))
+    if filters.project is not None:
+        project = select_project(workspace_id, filters.project).scalar_subquery()
+        in_project = select(project_assets.c.asset_id).filter_by(
+            workspace_id=workspace_id, project_id=project
+        )
+        conditions.append(assets.c.id.in_(in_project))
     if filters.run_id is not None:
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [
@@ -354,7 +481,8 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
         seen = select(url_observations.c.url_id)
     else:
         seen = select(run_observations.c.entry_id).where(run_observations.c.is_present)
-    return table.c.id.in_(seen.filter_by(workspace_id=workspace_id, run_id=run_id))
+    entry_id = table.c.observed_id if table is vulnerabilities else table.c.id
+    return entry_id.in_(seen.filter_by(workspace_id=workspace_id, run_id=run_id))
 
 
 def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:

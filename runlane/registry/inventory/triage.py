@@ -1,25 +1,36 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Manual triage of findings: users set a status on the vulnerabilities that scans found.
+"""Manual triage of findings: their status, assignee, due date, severity, comments and timeline.
 
-Later scans do not change that status, except that a resolved finding reopens if a scan sees it again. Each
-changed finding emits an event, and a bulk update also emits a summary event.
+Later scans change none of these, except that they resolve an open finding and reopen a resolved one.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date, datetime
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final, TypedDict
 from uuid import UUID
 
+from sqlalchemy import Date, cast, func, select, update
+
 from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import NotFound
+from runlane.core.errors import Invalid, NotFound
+from runlane.core.offload import run_in_thread
+from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.inventory import VulnerabilitiesUpdated, VulnerabilityStatusUpdated
+from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.tables import finding_activity, members, vulnerabilities
+from runlane.events import EVENT_CATALOG, Envelope, envelope, scrub_text
+from runlane.events.payloads.inventory import (
+    VulnerabilitiesUpdated,
+    VulnerabilityChanged,
+    VulnerabilityStatusUpdated,
+    VulnerabilityUpdated,
+)
 
 MAX_FINDINGS: Final = 1_000
-"""Maximum number of findings in one triage request."""
+"""Maximum number of IDs in one triage request."""
 
 CAUSE_BULK: Final = "bulk"
 """The `cause` attribute of events from a bulk update."""
@@ -39,83 +50,246 @@ class FindingStatus(StrEnum):
 IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
 """The SQL condition for an open finding. Prefix it with the table alias."""
 
-# Locks rows in the same order as a merge, to avoid deadlocks. Counting `selected` takes all locks before the
-# first update. A join with it would compare each finding with each id if the statistics lack the workspace.
-_SET_STATUS: Final = f"""
-WITH selected AS MATERIALIZED (
-  SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND id = ANY($2::uuid[])
-  ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
-), changed AS (
-  UPDATE vulnerabilities v SET status = $3, missed = 0,
-    resolved_at = CASE WHEN $3 = '{FindingStatus.RESOLVED}'
-                       THEN coalesce(v.resolved_at, clock_timestamp()) END,
-    triage = jsonb_build_object('by', $4::text, 'reason', $5::text, 'at', clock_timestamp())
-  WHERE v.workspace_id = $1 AND v.id = ANY($2::uuid[]) AND (SELECT count(*) FROM selected) > 0
-    AND (v.status <> $3 OR v.triage ->> 'reason' IS DISTINCT FROM $5)
-  RETURNING v.id, v.asset_id, v.check_id, v.severity, old.status AS before, v.triage ->> 'at' AS triaged_at
+OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
+TODAY: Final = cast(func.timezone(query.inline("UTC"), func.now()), Date)
+ASSIGNEE: Final = (
+    select(members.c.subject)
+    .where(
+        members.c.workspace_id == vulnerabilities.c.workspace_id,
+        members.c.id == vulnerabilities.c.assignee_id,
+    )
+    .scalar_subquery()
 )
-SELECT (SELECT count(*) FROM selected) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
+
+
+class FindingChanges(TypedDict, total=False):
+    """The values to set. None clears a value. Dates are in UTC and include the whole day."""
+
+    status: FindingStatus
+    accepted_until: date | None
+    """Requires the status `accepted`. Setting a status without it clears it."""
+    assignee: str | None
+    """A member's email address or user name."""
+    due_on: date | None
+    severity_override: str | None
+
+
+_WORDING: Final = {
+    "status": ("Marked as {}.", ""),
+    "accepted_until": ("Accepted until {}.", "Expiry removed."),
+    "assignee": ("Assigned to {}.", "Unassigned."),
+    "due_on": ("Due on {}.", "Due date removed."),
+    "severity_override": ("Severity set to {}.", "Severity reset."),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ActivityRow:
+    """An entry in a finding's timeline. `actor` is None for an automatic change."""
+
+    id: UUID
+    actor: str | None
+    changes: dict[str, str | None]
+    comment: str | None
+    created_at: datetime
+
+    @property
+    def summary(self) -> str:
+        return " ".join(_describe(self.changes)) or "Commented."
+
+
+_RECORD_ACTIVITY: Final = """
+INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
+SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
 """
 
 
-async def set_finding_status(
+async def update_findings(
     conn: Connection,
     workspace_id: UUID,
     finding_ids: Collection[UUID],
-    status: FindingStatus,
+    changes: FindingChanges,
     audit: AuditContext,
+    comment: str | None = None,
 ) -> int:
-    """Set the status of all given findings and return how many changed. Idempotent.
+    """Change or comment on findings, and return how many got a timeline entry. Idempotent without a comment.
 
     Raises:
-        NotFound: A finding is not in the workspace. The caller must roll back.
+        NotFound: `finding.not_found`.
+        Invalid: `finding.assignee`, the assignee is not a member.
     """
-    ids = set(finding_ids)
-    rows = await conn.fetch(_SET_STATUS, workspace_id, list(ids), status, audit.name, audit.clean_reason)
-    if rows[0]["found"] != len(ids):
-        detail = f"Only {rows[0]['found']} of {len(ids)} findings exist in this workspace. Check the IDs."
+    ids, v = set(finding_ids), vulnerabilities.c
+    rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
+    if len(rows) != len(ids):
+        detail = f"Only {len(rows)} of {len(ids)} findings exist in this workspace. Check the IDs."
         raise NotFound(detail, code="finding.not_found")
-    changed = [row for row in rows if row["id"] is not None]
-    cause = CAUSE_BULK if len(ids) > 1 else None
-    events = [_status_updated(row, workspace_id, status, audit, cause) for row in changed]
-    if cause and changed:
-        events.append(_bulk_updated(changed, workspace_id, status, audit))
+    now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
+    wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
+    values = await _to_columns(conn, workspace_id, wanted, audit, now)
+    reason, comment = audit.clean_reason, comment and scrub_text(comment)
+    differences = {row["id"]: _compare(row, wanted, reason) for row in rows}
+    if changed := [key for key, difference in differences.items() if difference]:
+        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
+        await query.execute(conn, statement.values(values))
+    entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
+    text = "\n".join(filter(None, (reason, comment))) or None
+    await conn.execute(
+        _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
+    )
+    events = _build_events(workspace_id, entries, audit, comment, now, is_bulk=len(ids) > 1)
+    await outbox.insert(conn, await run_in_thread(workspace_id, lambda: list(events)))
+    if changed and changes.keys() - {"status"}:  # Status events are audited themselves.
+        subject = (
+            names.workspace_subject(workspace_id) if changed[1:] else names.vulnerability_subject(changed[0])
+        )
+        summary = f"{' '.join(_describe(changes))} Findings: {len(changed)}."
+        await record_audit(
+            conn, audit, AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
+        )
+    return len(entries)
+
+
+async def list_activity(
+    conn: Connection, workspace_id: UUID, finding_id: UUID, page: PageRequest
+) -> Page[ActivityRow]:
+    """List a finding's timeline, by default newest first."""
+    statement = select(finding_activity).filter_by(workspace_id=workspace_id, finding_id=finding_id)
+    return await fetch_page(conn, statement, {"created_at": (finding_activity.c.id,)}, page, ActivityRow)
+
+
+_IS_EXPIRED: Final = (vulnerabilities.c.accepted_until < TODAY) & (
+    vulnerabilities.c.status == FindingStatus.ACCEPTED
+)
+
+
+async def find_expired(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return one page of the accepted findings whose last day has passed, across all workspaces."""
+    key = vulnerabilities.c.id
+    return await query.fetch_values(
+        conn, select(key).where(_IS_EXPIRED, key > after).order_by(key).limit(limit)
+    )
+
+
+async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
+    """End the acceptances that `find_expired` found, and return their IDs. Idempotent.
+
+    A finding reopens, or resolves if it is known to be gone.
+    """
+    locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
+    rows = await conn.fetch(_EXPIRE, [row["id"] for row in locked])
+    leaves = EVENT_CATALOG.vulnerability
+    events = [
+        envelope(
+            leaves.resolved if row["resolved_at"] else leaves.reopened,
+            VulnerabilityChanged(**_identify(row)),
+            workspace_id=row["workspace_id"],
+            subject=names.vulnerability_subject(row["id"]),
+            ordinal=row["at"].isoformat(),
+        )
+        for row in rows
+    ]
     await outbox.insert(conn, events)
-    return len(changed)
+    return [row["id"] for row in rows]
 
 
-def _status_updated(
-    row: Record, workspace_id: UUID, status: FindingStatus, audit: AuditContext, cause: str | None
-) -> Envelope:
-    payload = VulnerabilityStatusUpdated(
-        vulnerability_id=row["id"],
-        asset_id=row["asset_id"],
-        check_id=row["check_id"],
-        severity=row["severity"],
-        before=row["before"],
-        after=status,
-        reason=audit.clean_reason,
+_EXPIRE: Final = """
+UPDATE vulnerabilities v SET accepted_until = NULL, triage = NULL, (status, resolved_at) = (
+  SELECT CASE WHEN is_gone THEN 'resolved' ELSE 'open' END, CASE WHEN is_gone THEN now() END
+  FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
+    LATERAL (SELECT v.verdict = 'fixed' OR v.last_seen < GREATEST(a.gone_at, s.closed_at) AS is_gone) g
+  WHERE a.id = v.asset_id)
+WHERE v.id = ANY($1::uuid[])
+RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, resolved_at, now() AS at
+"""
+
+
+async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
+    """Lock findings in the same order as a merge, to avoid deadlocks."""
+    v = vulnerabilities.c
+    statement = (
+        select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
+        .add_columns(v.status, v.accepted_until, v.due_on, v.severity_override)
+        .where(*conditions)
+        .order_by(v.workspace_id, v.fingerprint)
     )
-    return envelope(
-        EVENT_CATALOG.vulnerability.status.updated,
-        payload,
-        workspace_id=workspace_id,
-        subject=names.vulnerability_subject(row["id"]),
-        ordinal=row["triaged_at"],
-        cause=cause,
-        actor=audit.actor,
+    return await query.fetch_records(conn, statement.with_for_update(key_share=True))
+
+
+async def _to_columns(
+    conn: Connection, workspace_id: UUID, changes: Mapping[str, object], audit: AuditContext, now: datetime
+) -> dict[str, object]:
+    values = dict(changes)
+    if "assignee" in values:
+        name = values.pop("assignee")
+        member = select(members.c.id).filter_by(workspace_id=workspace_id, subject=name, removed_at=None)
+        values["assignee_id"] = await query.fetch_value(conn, member)
+        if name and not values["assignee_id"]:
+            detail = f"{name!r} is not a member of this workspace. See `runlane member list`."
+            raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
+    if "status" in values:
+        is_resolved = values["status"] == FindingStatus.RESOLVED
+        values["resolved_at"] = func.coalesce(vulnerabilities.c.resolved_at, now) if is_resolved else None
+        values["triage"] = {"by": audit.name, "reason": audit.clean_reason, "at": now.isoformat()}
+        values["missed"] = 0
+    return values
+
+
+def _compare(row: Record, wanted: Mapping[str, object], reason: str | None) -> dict[str, object]:
+    """Return the wanted values that a finding lacks. The same status with another reason is a change."""
+    has_new_reason = reason != (row["triage"] or {}).get("reason")
+    return {
+        name: value
+        for name, value in wanted.items()
+        if row[name] != value or (name == "status" and has_new_reason)
+    }
+
+
+def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
+    return tuple(
+        if_set.format(str(changes[name]).replace("false_positive", "false positive"))
+        if changes[name]
+        else if_cleared
+        for name, (if_set, if_cleared) in _WORDING.items()
+        if name in changes
     )
 
 
-def _bulk_updated(
-    changed: Sequence[Record], workspace_id: UUID, status: FindingStatus, audit: AuditContext
-) -> Envelope:
-    payload = VulnerabilitiesUpdated(vulnerabilities=len(changed), after=status, reason=audit.clean_reason)
-    return envelope(
-        EVENT_CATALOG.vulnerability.bulk_updated,
-        payload,
-        workspace_id=workspace_id,
-        subject=names.workspace_subject(workspace_id),
-        ordinal=f"{changed[0]['id']}/{changed[0]['triaged_at']}",
-        actor=audit.actor,
-    )
+def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
+    """Return the fields of `VulnerabilityPayload`."""
+    return {
+        "vulnerability_id": row["id"],
+        "asset_id": row["asset_id"],
+        "check_id": row["check_id"],
+        "severity": row["severity_override"] or row["severity"],
+    }
+
+
+def _build_events(
+    workspace_id: UUID,
+    entries: Sequence[tuple[Record, dict[str, Any]]],
+    audit: AuditContext,
+    comment: str | None,
+    now: datetime,
+    *,
+    is_bulk: bool,
+) -> Iterator[Envelope]:
+    leaves, reason = EVENT_CATALOG.vulnerability, audit.clean_reason
+    shared: dict[str, Any] = {"workspace_id": workspace_id, "ordinal": now.isoformat(), "actor": audit.actor}
+    statuses = []
+    for row, changes in entries:
+        finding = _identify(dict(row) | changes)
+        about = shared | {
+            "subject": names.vulnerability_subject(row["id"]),
+            "cause": CAUSE_BULK if is_bulk else None,
+        }
+        others = dict(changes)
+        if status := others.pop("status", None):
+            statuses.append(status)
+            moved = VulnerabilityStatusUpdated(**finding, before=row["status"], after=status, reason=reason)
+            yield envelope(leaves.status.updated, moved, **about)
+        if others or comment:
+            updated = VulnerabilityUpdated(**finding, changes=_describe(others), comment=comment)
+            yield envelope(leaves.updated, updated, **about)
+    if is_bulk and statuses:
+        total = VulnerabilitiesUpdated(vulnerabilities=len(statuses), after=statuses[0], reason=reason)
+        yield envelope(leaves.bulk_updated, total, subject=names.workspace_subject(workspace_id), **shared)

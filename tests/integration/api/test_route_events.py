@@ -120,8 +120,8 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/platform/exclusions/{made}", None),
     ("POST /v1/blackouts", {"starts_at": "2040-01-01T00:00Z", "ends_at": "2040-01-02T00:00Z"}),
     ("DELETE /v1/blackouts/{window_id}", None),
-    ("POST /v1/findings/{finding_id}/status", {"status": "confirmed", "reason": "seen"}),
-    ("POST /v1/findings/status", {
+    ("POST /v1/findings/{finding_id}/triage", {"status": "confirmed", "reason": "seen"}),
+    ("POST /v1/findings/triage", {
         "findings": ["{finding_id}", "{other_finding_id}"], "status": "accepted", "reason": "seen",
     }),
     ("POST /v1/platform/lanes/{lane}/pause", {"reason": "a test"}),

@@ -218,7 +218,7 @@ async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
         ("/v1/services", "last_seen", ["2026-01-01T00:00:00", some_id]),
         ("/v1/assets", "value", ["a\0b", some_id]),
         ("/v1/assets", "value", [["a"], some_id]),
-        ("/v1/findings", "-severity", ["high", some_id]),
+        ("/v1/findings", "-severity", ["high", 1, some_id]),
         ("/v1/jobs", "priority", [None, some_id]),
     ]
     for path, sort, values in cursors:
@@ -232,7 +232,7 @@ async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
 
 async def test_every_order_pages_through_every_row_once(ours: Tenant) -> None:
     for path, orders in {
-        "/v1/findings": ("created_at", "-created_at", "severity", "-severity", "last_seen"),
+        "/v1/findings": ("created_at", "-created_at", "severity", "-severity", "last_seen", "-risk"),
         "/v1/assets": ("value", "-value", "-last_seen"),
         "/v1/jobs": ("priority", "due_at"),
     }.items():

@@ -12,7 +12,7 @@ from lanes.tasks import summaries
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import Envelope
-from runlane.registry.inventory.triage import FindingStatus, set_finding_status
+from runlane.registry.inventory.triage import FindingStatus, update_findings
 from runlane.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries
@@ -55,7 +55,7 @@ async def list_finding_ids(caller: Caller) -> list[str]:
 
 
 async def get_finding(caller: Caller, finding_id: str) -> dict[str, object]:
-    found = (await caller.http.get("/v1/findings")).json()["items"]
+    found = (await caller.http.get("/v1/findings?status=any")).json()["items"]
     return next(item for item in found if item["id"] == finding_id)
 
 
@@ -68,7 +68,7 @@ async def test_triage_emits_one_event_and_survives_a_rescan(
     harness: MergeHarness, caller: Caller, pool: Pool, status: str
 ) -> None:
     one, _ = await list_finding_ids(caller)
-    path, body = f"/v1/findings/{one}/status", {"status": status, "reason": "looked at it by hand"}
+    path, body = f"/v1/findings/{one}/triage", {"status": status, "reason": "looked at it by hand"}
 
     responses = [await caller.http.post(path, json=body) for _ in range(2)]
     scan_events = await scan(harness, minute=minutes_from_now(5))
@@ -89,7 +89,7 @@ async def test_manually_resolved_finding_reopens_after_a_later_scan(
     harness: MergeHarness, caller: Caller
 ) -> None:
     one, _ = await list_finding_ids(caller)
-    await caller.http.post(f"/v1/findings/{one}/status", json={"status": "resolved", "reason": "patched"})
+    await caller.http.post(f"/v1/findings/{one}/triage", json={"status": "resolved", "reason": "patched"})
 
     assert await scan(harness, minute=1) == []  # This scan predates the triage.
     still = await get_finding(caller, one)
@@ -106,7 +106,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
     one, other = await list_finding_ids(caller)
     for finding_id, status in ((one, "confirmed"), (other, "false_positive")):
         body = {"status": status, "reason": "seen"}
-        await caller.http.post(f"/v1/findings/{finding_id}/status", json=body)
+        await caller.http.post(f"/v1/findings/{finding_id}/triage", json=body)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
         caller.workspace_id,
@@ -131,7 +131,7 @@ async def test_bulk_triage_is_atomic_and_emits_bulk_events(
 ) -> None:
     findings = await list_finding_ids(caller)
     body = {"status": "accepted", "reason": "behind the firewall"}
-    path = "/v1/findings/status"
+    path = "/v1/findings/triage"
 
     missing = await caller.http.post(path, json={**body, "findings": [*findings, str(uuid4())]})
     assert_problem(missing, 404, "finding.not_found")
@@ -156,9 +156,9 @@ async def test_concurrent_triage_reports_the_status_that_it_replaced(
 
     async with pool.acquire() as first, pool.acquire() as second:
         async with first.transaction():
-            await set_finding_status(first, *args, FindingStatus.CONFIRMED, AuditContext())
+            await update_findings(first, *args, {"status": FindingStatus.CONFIRMED}, AuditContext())
             waiting = asyncio.create_task(
-                set_finding_status(second, *args, FindingStatus.ACCEPTED, AuditContext())
+                update_findings(second, *args, {"status": FindingStatus.ACCEPTED}, AuditContext())
             )
             await until(lambda: pool.fetchval("SELECT pg_blocking_pids($1)", second.get_server_pid()))
         await waiting
@@ -170,7 +170,7 @@ async def test_concurrent_triage_reports_the_status_that_it_replaced(
 async def test_triage_refreshes_the_target_summary(harness: MergeHarness, caller: Caller, pool: Pool) -> None:
     findings = await list_finding_ids(caller)
     body = {"status": "false_positive", "reason": "no"}
-    await caller.http.post("/v1/findings/status", json={**body, "findings": findings[:1]})
+    await caller.http.post("/v1/findings/triage", json={**body, "findings": findings[:1]})
     events = await pool.fetch("SELECT event_id, type, subject, data FROM outbox WHERE type LIKE 'vuln%'")
 
     envelopes = [
@@ -188,7 +188,7 @@ async def test_unauthorized_or_invalid_triage_is_rejected(
     api: ApiHarness, harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await list_finding_ids(caller)
-    path, body = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
+    path, body = f"/v1/findings/{one}/triage", {"status": "accepted", "reason": "mine"}
 
     async with api.caller("other_tenant") as other_tenant:
         assert_problem(await other_tenant.http.post(path, json=body), 404, "finding.not_found")
@@ -196,7 +196,7 @@ async def test_unauthorized_or_invalid_triage_is_rejected(
         assert_problem(await reader.http.post(path, json=body), 403, "key.scope")
     for bad in ({"status": "fixed"}, {"reason": ""}, {"reason": None}, {"reason": "x" * 1001}, {"x": 1}):
         assert_problem(await caller.http.post(path, json={**body, **bad}), 422, "request.invalid")
-    empty = await caller.http.post("/v1/findings/status", json={**body, "findings": []})
+    empty = await caller.http.post("/v1/findings/triage", json={**body, "findings": []})
     assert_problem(empty, 422, "request.invalid")
 
     assert harness.workspace_id == caller.workspace_id
@@ -209,7 +209,7 @@ async def test_credential_in_a_reason_is_masked_in_row_and_event(
 ) -> None:
     one, _ = await list_finding_ids(caller)
     reason = "the key is AKIAIOSFODNN7EXAMPLE"
-    await caller.http.post(f"/v1/findings/{one}/status", json={"status": "accepted", "reason": reason})
+    await caller.http.post(f"/v1/findings/{one}/triage", json={"status": "accepted", "reason": reason})
 
     stored = await pool.fetchval("SELECT triage ->> 'reason' FROM vulnerabilities WHERE id = $1", UUID(one))
     (event,) = await pool.fetch(EVENTS)
@@ -225,7 +225,7 @@ async def test_cli_triages_findings(
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         single = await terminal.run("finding", "triage", "confirmed", one[-12:], "--reason", "seen")
         both = await terminal.run("finding", "triage", "accepted", one, other, "--reason", "old", "--json")
-        listed = await terminal.run("finding", "list", "--json")
+        listed = await terminal.run("finding", "list", "--status", "any", "--json")
         wrong = await terminal.run("finding", "triage", "fixed", one, "--reason", "no")
 
     assert "Findings updated: 1." in single.err

@@ -8,6 +8,7 @@ import pytest
 from runlane.db.connection import Record
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory import ports as port_merge
+from runlane.registry.inventory.queries import InventoryFilter
 from runlane.registry.jobs import admission, port_jobs
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import build_report
@@ -181,7 +182,9 @@ async def test_silent_range_of_a_responding_host_is_a_warning(merge_harness: Mer
         await merge_harness.pool.execute(complete, job["id"], reason)
 
     async with merge_harness.pool.acquire() as conn:
-        report = await build_report(conn, merge_harness.workspace_id, merge_harness.run_id)
+        report = await build_report(
+            conn, merge_harness.workspace_id, InventoryFilter(run_id=merge_harness.run_id)
+        )
 
     expected = (
         f"Some ports did not respond, so they may be filtered or open: app.lab.test and 1 more ({ADDRESS})."

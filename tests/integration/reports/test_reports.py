@@ -117,7 +117,7 @@ async def test_services_without_a_check_are_named(merge_harness: MergeHarness, o
 
     checks = (await get(owner, "report", run=run_id))["checks"]
 
-    assert checks == {"distinct": 0, "total": 0, "unchecked": [f"{SSH} (unknown)"]}
+    assert checks == {"distinct": 0, "total": 0, "unchecked": [f"{SSH} (unknown)"], "names": []}
     assert "No check ran on 1 service." in await get(owner, "report", run=run_id, format="html")
 
 
@@ -157,6 +157,9 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
     checks = (await get(owner, "report", run=run_id))["checks"]
 
     assert (checks["total"], len(checks["unchecked"])) == (1, unchecked)
+    assert checks["names"] == [check]
+    for scope in ({"target": merge_harness.target_id}, {"asset": merge_harness.asset_id}):
+        assert (await get(owner, "report", **scope))["checks"] == checks
 
 
 async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, owner: Caller) -> None:
@@ -242,7 +245,7 @@ async def test_accepted_findings_are_listed_but_not_counted(
 ) -> None:
     await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
     (env,) = (await get(owner, "findings", check="exposed-env"))["items"]
-    await owner.http.post(f"/v1/findings/{env['id']}/status", json={"status": "accepted", "reason": "Decoy"})
+    await owner.http.post(f"/v1/findings/{env['id']}/triage", json={"status": "accepted", "reason": "Decoy"})
 
     report = await get(owner, "report", target=merge_harness.target_id)
     results = (await get(owner, "report", format="sarif"))["runs"][0]["results"]

@@ -6,6 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inventory.queries import InventoryFilter
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import RunState, adopt_run, close_step
@@ -42,7 +43,7 @@ async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
 
 async def read_report(pool: Pool, run: RunState) -> Report:
     async with pool.acquire() as conn:
-        return await build_report(conn, run.workspace_id, run.run_id)
+        return await build_report(conn, run.workspace_id, InventoryFilter(run_id=run.run_id))
 
 
 async def close(pool: Pool, run: RunState) -> str:

@@ -1,0 +1,269 @@
+"""The `runlane finding` and `runlane report` commands, which take the same filters."""
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from runlane.cli.client import Json, Query, get_field, open_client
+from runlane.cli.commands.inventory import Host, Product, Run, Technology, Title, print_details, print_section
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag, Limit, Sort, without_none
+from runlane.cli.output import (
+    Column,
+    Listing,
+    escape_controls,
+    note,
+    print_json,
+    print_list,
+    print_resource,
+    print_result,
+)
+from runlane.cli.reports import download_report, infer_format, require_writable, write_report
+from runlane.reports.formats import ReportFormat
+
+app = typer.Typer(no_args_is_help=True, help="List and triage vulnerabilities.")
+
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
+All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
+RequiredReason = Annotated[str, typer.Option("--reason", help="Reason for the timeline and the audit log.")]
+
+_FILTERS: Final[dict[str, object]] = {
+    "severity": Annotated[
+        list[str] | None, typer.Option(help="Filter by severities, such as high,critical.")
+    ],
+    "status": Annotated[
+        list[str] | None, typer.Option(help="Filter by statuses, or any. Lists show open ones.")
+    ],
+    "assignee": Annotated[str | None, typer.Option(help="Filter by a member's email address, or none.")],
+    "since": Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
+    "overdue": Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
+    "exploited": Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
+    "kind": Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
+    "verdict": Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
+    "project": Annotated[str | None, typer.Option(help="Filter by project (name or ID).")],
+    "target": Annotated[str | None, typer.Option("--target", "-t", help="Filter by target (value or ID).")],
+    "run": Run,
+    "host": Host,
+    "port": Annotated[list[str] | None, typer.Option(help="Filter by ports, such as 80,443.")],
+    "product": Product,
+    "technology": Technology,
+    "title": Title,
+    "check": Annotated[str | None, typer.Option(help="Filter by check ID.")],
+    "cve": Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
+    "group": Annotated[str | None, typer.Option(help="Filter by a group from `finding groups`.")],
+    "search": Annotated[str | None, typer.Option(help="Filter by part of a host, URL, name or CVE ID.")],
+}
+_GROUPS: Final = (
+    Column("SEVERITY", "worst.severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
+    Column("EXPLOITED", "exploited"), Column("OVERDUE", "overdue"), Column("EXAMPLE", "worst.location"),
+)  # fmt: skip
+_FINDINGS: Final = (
+    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
+    Column("STATUS", "status"), Column("ASSIGNEE", "assignee"), Column("DUE", "due_on"), Column("ID", "id"),
+)  # fmt: skip
+_FINDING_SECTIONS: Final = ("evidence", "description", "reproduction", "remediation")
+_NOT_FINDING_DETAILS: Final = (
+    *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "asset_id",
+    "service_id", "host", "port", "url", "triage", "sources", "group_key",
+)  # fmt: skip
+
+
+def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options in `_FILTERS`, and pass them to its first parameter as an API query."""
+
+    @wraps(command)
+    def run(**options: Any) -> None:
+        # An empty value, as from an unset shell variable, is kept so that the API rejects it.
+        filters = {name: value for name in _FILTERS if (value := options.pop(name)) not in (None, False, [])}
+        with open_client() as client:
+            if "target" in filters:
+                filters["target"] = client.resolve_target(filters["target"])
+            if "run" in filters:
+                filters["run"] = client.resolve("/v1/runs", filters["run"])
+        command(filters, **options)
+
+    _, *own = inspect.signature(command).parameters.values()
+    added = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+        for name, annotation in _FILTERS.items()
+    ]
+    run.__signature__ = inspect.Signature([*own, *added])  # type: ignore[attr-defined]
+    return run
+
+
+@app.command("list")
+@_with_filters
+def list_findings(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List open findings and exposures, the riskiest first."""
+    print_list(Listing("/v1/findings", _FINDINGS, limit, sort, as_json), filters)
+
+
+@app.command("groups")
+@_with_filters
+def list_groups(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List open findings by check, and exposures by upgrade."""
+    print_list(Listing("/v1/findings/groups", _GROUPS, limit, sort, as_json), filters)
+
+
+@app.command("count")
+@_with_filters
+def count_findings(filters: Query, as_json: JsonFlag = False) -> None:
+    """Count open findings."""
+    with open_client() as client:
+        counts = client.get("/v1/findings/counts", filters)
+    print_resource(
+        counts, [(name.upper(), counts[name]) for name in ("total", "exploited", "overdue")], as_json=as_json
+    )
+
+
+@app.command("show")
+def show_finding(
+    finding: Annotated[str, typer.Argument(help="Finding ID, ID suffix or @last.")], as_json: JsonFlag = False
+) -> None:
+    """Show a finding with its evidence, remediation and timeline."""
+    with open_client() as client:
+        path = f"/v1/findings/{client.resolve('/v1/findings', finding)}"
+        found, timeline = client.get(path), list(client.items(f"{path}/timeline", {"sort": "created_at"}))
+    if as_json:
+        print_json(found | {"timeline": timeline})
+        return
+    print_details(found, [name for name in found if name not in _NOT_FINDING_DETAILS])
+    for name in _FINDING_SECTIONS:
+        print_section(name.capitalize(), found[name])
+    print_section("References", found["reference_urls"])
+    for each in get_field(found, "advisories", list[Json]):
+        print_section(
+            f"Advisories on {each['subject']}",
+            {key: each[key] for key in ("title", "severity", "exploitation")},
+        )
+    for each in timeline:
+        heading = f"{str(each['created_at'])[:16].replace('T', ' ')} UTC, {each['actor'] or 'Runlane'}"
+        print_section(escape_controls(heading), f"{each['summary']}\n{each['comment'] or ''}")
+
+
+@app.command("triage")
+@_with_filters
+def set_status(
+    filters: Query,
+    value: Annotated[
+        str,
+        typer.Argument(
+            metavar="STATUS", help="One of: open, confirmed, resolved, accepted or false_positive."
+        ),
+    ],
+    reason: RequiredReason,
+    ids: Ids = None,
+    until: Annotated[str | None, typer.Option(metavar="DATE", help="Accept the risk until this day.")] = None,
+    is_all: All = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set the status of findings.
+
+    Later scans keep it, except that they resolve an open finding and reopen a resolved one.
+    """
+    _update(
+        {"status": value, "reason": reason, **without_none(accepted_until=until)},
+        ids,
+        filters,
+        is_all,
+        as_json,
+    )
+
+
+@app.command("assign")
+@_with_filters
+def assign(
+    filters: Query,
+    member: Annotated[str, typer.Argument(help="A member's email address, or none.")],
+    ids: Ids = None,
+    due: Annotated[str | None, typer.Option(metavar="DATE", help="Also set the due date.")] = None,
+    is_all: All = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Assign findings to a member."""
+    _update({"assignee": _or_null(member), **without_none(due_on=due)}, ids, filters, is_all, as_json)
+
+
+@app.command("due")
+@_with_filters
+def set_due_date(
+    filters: Query,
+    date: Annotated[str, typer.Argument(help="A day such as 2030-01-31, or none.")],
+    ids: Ids = None,
+    is_all: All = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set the due date of findings."""
+    _update({"due_on": _or_null(date)}, ids, filters, is_all, as_json)
+
+
+@app.command("severity")
+@_with_filters
+def override_severity(
+    filters: Query,
+    level: Annotated[str, typer.Argument(help="From info to critical, or none for the reported one.")],
+    reason: RequiredReason,
+    ids: Ids = None,
+    is_all: All = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Override the severity of findings."""
+    _update({"severity_override": _or_null(level), "reason": reason}, ids, filters, is_all, as_json)
+
+
+@app.command("comment")
+@_with_filters
+def comment(
+    filters: Query,
+    text: Annotated[str, typer.Argument(help="The comment.")],
+    ids: Ids = None,
+    is_all: All = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Add a comment to the timeline of findings."""
+    _update({"comment": text}, ids, filters, is_all, as_json)
+
+
+def _or_null(text: str) -> str | None:
+    return None if text == "none" else text
+
+
+def _update(changes: Json, ids: list[str] | None, filters: Query, is_all: bool, as_json: bool) -> None:
+    if bool(ids) == is_all or (ids and filters):
+        raise CommandError("Give either finding IDs, or --all with any filters.", ExitCode.USAGE)
+    with open_client() as client:
+        found = [client.resolve("/v1/findings", each) for text in ids or () for each in text.split(",")]
+        selection: Json = {"findings": found} if ids else {"filter": filters}
+        result = client.post("/v1/findings/triage", changes | selection)
+    print_result(result, f"Findings updated: {result['changed']}.", as_json=as_json)
+
+
+@_with_filters
+def report(
+    filters: Query,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Defaults to standard output.")
+    ] = None,
+    report_format: Annotated[
+        ReportFormat | None,
+        typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
+    ] = None,
+) -> None:
+    """Export a report of the workspace, or of what matches the filters."""
+    if output is not None:
+        require_writable(output)
+        report_format = report_format or infer_format(output)
+    with open_client() as client:
+        body = download_report(client, filters, report_format or ReportFormat.JSON)
+    if output is not None:
+        write_report(output, body)
+        note(f"Wrote {output}.")
+    elif sys.stdout.isatty():
+        print(*map(escape_controls, body.decode().splitlines()), sep="\n")
+    else:
+        sys.stdout.buffer.write(body)

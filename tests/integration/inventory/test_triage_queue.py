@@ -1,0 +1,321 @@
+"""The triage queue: its order, groups, counts, filters, timeline and reports."""
+
+import csv
+import io
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.inventory import finding_groups, triage
+from runlane.registry.inventory.queries import InventoryFilter
+from runlane.tools import Category
+from runlane.workspaces.members import save_member
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
+from tests.support.cli import Terminal
+from tests.support.console.client import MEMBER, text_of
+from tests.support.registry.merge_harness import MergeHarness
+from tests.support.scanner.scan_records import COVERAGE, finding
+
+pytestmark = pytest.mark.integration
+
+UPGRADE = "Upgrade nginx 1.18.0 to 1.26.2"
+BY_RISK = ["exploited", "env", "env", "likely", "unlikely", "hsts", "backported"]
+INSERT = """
+INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, epss_score, verdict, upgrade,
+                             is_exploited, fingerprint, first_seen, last_seen)
+SELECT $1, a.id, name, name, severity, epss, verdict, upgrade, name IN ('exploited', 'backported'),
+       sha256((host || name)::bytea), now() - make_interval(days => age), now()
+FROM (VALUES ('app', 'likely', 'high', 0.9, 'affected', $2, 0),
+             ('app', 'unlikely', 'high', 0.1, 'affected', $2, 0),
+             ('app', 'exploited', 'medium', 0.5, 'affected', $2, 0),
+             ('app', 'backported', 'critical', 1, 'possible', 'Upgrade Exim', 0),
+             ('app', 'env', 'critical', NULL, NULL, NULL, 0),
+             ('shop', 'env', 'critical', NULL, NULL, NULL, 40),
+             ('shop', 'hsts', 'low', NULL, NULL, NULL, 10)
+     ) AS f (host, name, severity, epss, verdict, upgrade, age)
+JOIN assets a ON a.workspace_id = $1 AND a.value = host || '.lab.test'
+"""
+PROJECT = """
+WITH p AS (INSERT INTO projects (workspace_id, name) VALUES ($1, 'sales') RETURNING id)
+INSERT INTO project_assets (workspace_id, project_id, asset_id) SELECT $1, id, $2 FROM p
+"""
+
+
+@dataclass
+class Queue:
+    caller: Caller
+    shop_id: UUID
+
+    async def get(self, path: str) -> Any:
+        response = await self.caller.http.get(f"/v1/{path}")
+        assert response.status_code == 200, response.text
+        return response.json() if "json" in response.headers["content-type"] else response.text
+
+    async def checks(self, filters: str = "") -> list[str]:
+        """List the matches, after comparing their number with the total and the groups."""
+        rows = (await self.get(f"findings?{filters}"))["items"]
+        groups = (await self.get(f"findings/groups?{filters}"))["items"]
+        total = (await self.get(f"findings/counts?{filters}"))["total"]
+        assert total == sum(group["findings"] for group in groups) == len(rows), filters
+        return [row["check_id"] for row in rows]
+
+    async def change(self, check: str, **changes: object) -> int:
+        body = {"filter": {"check": check, "status": "any"}, **changes}
+        response = await self.caller.http.post("/v1/findings/triage", json=body)
+        assert response.status_code == 200, response.text
+        return int(response.json()["changed"])
+
+    async def timeline(self, check: str) -> list[tuple[object, ...]]:
+        (row,) = (await self.get(f"findings?status=any&check={check}"))["items"]
+        entries = (await self.get(f"findings/{row['id']}/timeline?sort=created_at"))["items"]
+        return [(each["actor"], each["summary"], each["comment"]) for each in entries]
+
+
+@pytest.fixture
+async def queue(api: ApiHarness, merge_harness: MergeHarness) -> AsyncIterator[Queue]:
+    shop_id = await merge_harness.add_asset("shop.lab.test")
+    await merge_harness.rows(INSERT, UPGRADE)
+    await merge_harness.rows(PROJECT, shop_id)
+    async with api.pool.acquire() as conn, conn.transaction():
+        await save_member(conn, merge_harness.workspace_id, MEMBER, "operators")
+    async with api.caller_in(merge_harness.workspace_id) as caller:
+        yield Queue(caller, shop_id)
+
+
+async def test_queue_is_ordered_by_risk_and_grouped_by_check_or_upgrade(queue: Queue) -> None:
+    first = await queue.get("findings/groups?limit=2")
+    rest = await queue.get(f"findings/groups?after={first['next']}")
+
+    assert await queue.checks() == BY_RISK
+    assert [
+        (each["title"], each["findings"], each["exploited"]) for each in first["items"] + rest["items"]
+    ] == [(UPGRADE, 3, 1), ("env", 2, 0), ("hsts", 1, 0), ("Upgrade Exim", 1, 1)]
+    assert first["items"][0]["worst"]["check_id"] == "exploited"
+
+
+async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> None:
+    await queue.change("unlikely", status="false_positive", reason="Not built in", due_on="2020-01-01")
+    await queue.change("hsts", assignee=MEMBER.upper(), due_on="2020-01-01")
+    await queue.change("likely", severity_override="info", reason="Internal", due_on="2999-01-01")
+
+    for filters, expected in {
+        "": "exploited env env hsts likely backported",
+        "status=any&verdict=affected": "exploited likely unlikely",
+        "status=accepted,false_positive": "unlikely",
+        "severity=info,low&severity=high": "hsts likely",
+        "overdue=true&status=any": "hsts",
+        f"assignee={MEMBER}": "hsts",
+        "assignee=none&kind=finding": "env env",
+        "exploited=true": "exploited backported",
+        "exploited=false&overdue=false&kind=exposure": "likely",
+        f"group={UPGRADE}": "exploited likely",
+        "project=sales": "env hsts",
+        "host=shop.lab.test&since=2w": "hsts",
+        "since=2999-01-01": "",
+    }.items():
+        assert await queue.checks(filters) == expected.split(), filters
+    counts = await queue.get("findings/counts?severity=high,low")
+    assert counts["severity"] == {"critical": 3, "medium": 1, "low": 1, "info": 1}
+    assert (counts["status"], counts["assignee"]) == ({"open": 1, "false_positive": 1}, {MEMBER: 1})
+
+
+async def test_only_counts_that_read_findings_stop_at_the_limit(queue: Queue, api: ApiHarness) -> None:
+    async with api.pool.acquire() as conn:
+        counts = [
+            await finding_groups.count_findings(
+                conn, queue.caller.workspace_id, InventoryFilter(search=text), 2
+            )
+            for text in (None, "lab", "shop")
+        ]
+
+    assert [(each.total, each.is_partial) for each in counts] == [(7, False), (3, True), (2, False)]
+
+
+async def test_concurrent_writers_keep_the_counts_without_waiting(queue: Queue, api: ApiHarness) -> None:
+    lower = "UPDATE vulnerabilities SET severity = 'info' WHERE name = 'env' AND (asset_id = $1) = $2"
+    async with api.pool.acquire() as first, first.transaction():
+        await first.execute(lower, queue.shop_id, True)
+        await api.pool.execute(lower, queue.shop_id, False)
+
+    assert await queue.checks("kind=finding") == ["hsts", "env", "env"]
+    await api.pool.execute("UPDATE vulnerabilities SET severity = 'critical' WHERE name = 'env'")
+    assert await api.pool.fetchval(
+        "SELECT array_agg(findings) FROM finding_counts WHERE group_key = 'env'"
+    ) == [2]
+
+
+async def test_deleted_hosts_and_targets_leave_the_counts(queue: Queue, api: ApiHarness) -> None:
+    await api.pool.execute("DELETE FROM assets WHERE id = $1", queue.shop_id)
+    assert await queue.checks("kind=finding") == ["env"]
+    await api.pool.execute("UPDATE targets SET deleted_at = now()")
+    assert await queue.checks() == []
+
+
+async def test_timeline_keeps_every_reason_and_triage_outlives_a_resolution(
+    queue: Queue, merge_harness: MergeHarness
+) -> None:
+    async def scan(minute: int, *found: object) -> list[object]:
+        job = merge_harness.job(Category.VULNERABILITIES, *found, minute=minute, coverage=COVERAGE)
+        return [
+            each.data["severity"]
+            for each in (await merge_harness.merge(Category.VULNERABILITIES, job)).envelopes
+        ]
+
+    await scan(0, finding())
+    for reason in ("First", "Second"):
+        await queue.change("exposed-git", status="confirmed", severity_override="low", reason=reason)
+    assert [await queue.change("exposed-git", assignee=MEMBER, due_on="2020-01-01") for _ in "12"] == [1, 0]
+    await queue.change("exposed-git", comment="It leaks\nAKIAIOSFODNN7EXAMPLE")
+
+    assert [await scan(1), await scan(2), await scan(3, finding())] == [[], ["low"], ["low"]]
+    assert await queue.checks(f"assignee={MEMBER}&overdue=true&severity=low") == ["exposed-git"]
+    await queue.change("exposed-git", assignee=None, due_on=None, severity_override=None)
+    assert await queue.timeline("exposed-git") == [
+        ("test", "Marked as confirmed. Severity set to low.", "First"),
+        ("test", "Marked as confirmed.", "Second"),
+        ("test", f"Assigned to {MEMBER}. Due on 2020-01-01.", None),
+        ("test", "Commented.", "It leaks\n***"),
+        (None, "Marked as resolved.", "No longer detected."),
+        (None, "Marked as open.", "Detected again."),
+        ("test", "Unassigned. Due date removed. Severity reset.", None),
+    ]
+
+
+async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
+    queue: Queue, api: ApiHarness
+) -> None:
+    tomorrow = str(datetime.now(UTC).date() + timedelta(days=1))
+    for check in ("likely", "unlikely", "hsts"):
+        await queue.change(check, status="accepted", accepted_until=tomorrow, reason="Later")
+    await api.pool.execute(
+        "UPDATE vulnerabilities SET accepted_until = '2020-01-01' WHERE name IN ('likely', 'hsts')"
+    )
+    await api.pool.execute("DELETE FROM vulnerabilities WHERE name = 'env'")
+    await api.pool.execute("UPDATE assets SET gone_at = now() WHERE id = $1", queue.shop_id)
+
+    async with api.pool.acquire() as conn, conn.transaction():
+        found = await triage.find_expired(conn, UUID(int=0), 10)
+        assert [len(await triage.reopen_expired(conn, found)) for _ in "12"] == [2, 0]
+
+    assert await queue.checks("status=accepted") == ["unlikely"]
+    assert (await queue.timeline("likely"))[-1] == (
+        None,
+        "Marked as open.",
+        "The risk was accepted until 2020-01-01.",
+    )
+    events = await api.pool.fetch("SELECT data ->> 'check_id', type FROM outbox WHERE type ~ 'ability.re'")
+    assert sorted(map(tuple, events)) == [
+        ("hsts", "vulnerability.resolved"),
+        ("likely", "vulnerability.reopened"),
+    ]
+
+
+async def test_bad_requests_change_nothing(
+    queue: Queue, api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, http = "/v1/findings/triage", queue.caller.http
+    async with api.pool.acquire() as conn, conn.transaction():
+        await save_member(conn, caller.workspace_id, "stranger", "operators")
+    cases: list[tuple[dict[str, object], str]] = [
+        ({}, "Nothing to change"),
+        ({"status": None}, "cannot be null"),
+        ({"severity_override": "low"}, "Give a reason"),
+        ({"accepted_until": "2999-01-01"}, "Set the status to accepted"),
+        ({"status": "accepted", "reason": "r", "accepted_until": "2020-01-01"}, "2020-01-01 has passed"),
+        ({"assignee": "stranger"}, "'stranger' is not a member"),
+        ({"assignee": "me"}, "An API key"),
+        ({"comment": "\0"}, "comment"),
+        ({"comment": "c", "filter": None}, "Give either"),
+        ({"comment": "c", "filter": {"severity": ""}}, "severity"),
+        ({"comment": "c", "filter": {"since": "lately"}}, "'lately' is neither"),
+    ]
+    for body, message in cases:
+        response = await http.post(path, json={"filter": {}} | body)
+        assert (response.status_code, message in response.text) == (422, True), response.text
+    everything = {"filter": {}, "comment": "c"}
+    assert (await caller.http.post(path, json=everything)).json() == {"changed": 0}
+    monkeypatch.setattr(finding_groups, "MAX_MATCHES", 6)
+    assert_problem(await http.post(path, json=everything), 422, "finding.too_many")
+    assert await api.pool.fetchval("SELECT count(*) FROM finding_activity") == 0
+
+
+async def test_unknown_names_do_not_look_like_clean_results(queue: Queue, caller: Caller) -> None:
+    for path in ("findings", "findings/groups", "findings/counts", "report", "assets"):
+        assert_problem(await caller.http.get(f"/v1/{path}?project=sales"), 404, "project.not_found")
+    assert_problem(await caller.http.get(f"/v1/findings?assignee={MEMBER}"), 404, "member.not_found")
+    assert_problem(await caller.http.get(f"/v1/report?asset={queue.shop_id}"), 404, "asset.not_found")
+
+
+async def test_filtered_report_names_no_other_host(queue: Queue) -> None:
+    await queue.change("hsts", assignee=MEMBER)
+    for filters, expected in {
+        "search=shop.lab.test": 2,
+        "project=sales": 2,
+        f"asset={queue.shop_id}": 2,
+        f"assignee={MEMBER}": 1,
+    }.items():
+        for name in ("html", "json", "sarif", "csv"):
+            text = str(await queue.get(f"report?{filters}&format={name}"))
+            assert ("shop.lab.test" in text, "app.lab.test" in text) == (True, False), (filters, name)
+        assert len(list(csv.DictReader(io.StringIO(text)))) == expected
+
+
+async def test_report_opens_with_a_summary(queue: Queue) -> None:
+    await queue.change("hsts", status="resolved", reason="Fixed")
+
+    summary = text_of(await queue.caller.http.get("/v1/report?format=html"), "header")
+    fixed = await queue.get("report?status=resolved")
+
+    for text in (
+        "6 open findings on 2 hosts, 5 of them critical or high. Attackers are known to exploit 1.",
+        "The oldest was found 40 days ago.",
+        "6 new and 1 resolved, from 1 open before.",
+        f"{UPGRADE} closes 3 Exploited",
+        "Worst hosts app.lab.test 1 critical 2 high 1 medium shop.lab.test",
+        "What was checked No completed checks are on record.",
+    ):
+        assert text in summary
+    assert (fixed["findings"], len(fixed["resolved"])) == ([], 1)
+
+
+async def test_run_includes_the_exposures_of_the_services_that_it_saw(
+    queue: Queue, merge_harness: MergeHarness
+) -> None:
+    port = {"port": 80, "protocol": "tcp", "address": "127.7.0.3"}
+    await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, port))
+    await merge_harness.pool.execute(
+        "UPDATE vulnerabilities SET service_id = (SELECT id FROM asset_services) WHERE name ~ 'likely'"
+    )
+    await queue.change("unlikely", status="resolved", reason="Fixed")
+
+    report = await queue.get(f"report?run={merge_harness.run_id}")
+
+    assert [each["check_id"] for each in report["findings"]] == ["likely"]
+    assert "app.lab.test" not in str(await queue.get(f"report?run={merge_harness.run_id}&project=sales"))
+
+
+async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path) -> None:
+    short = (await queue.get("findings?check=hsts"))["items"][0]["id"][-8:]
+    steps = {
+        "finding list --severity high,critical": "unlikely",
+        "finding groups --exploited": f"{UPGRADE}\t1",
+        f"finding assign {MEMBER} --all --project sales --due 2020-01-01": "updated: 2",
+        f"finding due none {short}": "updated: 1",
+        "finding count --overdue --json": '"total":1',
+        f"finding triage accepted {short} --until 2999-01-01 --reason Later": "updated: 1",
+        f"finding severity info {short} --reason Internal": "updated: 1",
+        f"finding comment Asked {short}": "updated: 1",
+        f"finding show {short}": "Accepted until 2999-01-01.\n  Later",
+        "finding comment Oops --severity high": "Give either",
+        "report --project sales --format html": "1 open finding on 1 host",
+    }
+    async with served(api.app) as url:
+        terminal = Terminal(url, queue.caller.key, tmp_path, api.settings)
+        for command, expected in steps.items():
+            result = await terminal.run(*command.split())
+            assert expected in result.out + result.err, command
