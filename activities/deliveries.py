@@ -38,7 +38,6 @@ from runlane.integrations.sender import (
     claim_deliveries,
     finalize_attempts,
 )
-from runlane.integrations.transports.formatting import sanitize_text
 from runlane.integrations.transports.http_requests import attempt_timeout
 from runlane.integrations.transports.transport import (
     MAX_EXCERPT,
@@ -48,6 +47,7 @@ from runlane.integrations.transports.transport import (
     OutboundMessage,
     Transport,
 )
+from runlane.messages.model import sanitize_text
 from runlane.telemetry.metrics import LATENCY_BUCKETS_S
 
 log = structlog.get_logger(__name__)
@@ -88,6 +88,7 @@ class SenderResources:
     transports: Mapping[IntegrationKind, Transport]
     keyring: Keyring
     jitter: Callable[[], float] = random.random
+    browser_url: str = ""
 
 
 class DeliveryActivities:
@@ -148,7 +149,9 @@ class DeliveryActivities:
 
     async def _claim(self, owner: str, integration_id: UUID) -> DeliveryBatch | None:
         async with self._transaction(owner) as conn:
-            return await claim_deliveries(conn, integration_id, self._resources.keyring)
+            return await claim_deliveries(
+                conn, integration_id, self._resources.keyring, self._resources.browser_url
+            )
 
     async def _send(self, owner: str, batch: DeliveryBatch) -> None:
         parents: dict[int, str] = {}
@@ -205,7 +208,7 @@ class DeliveryActivities:
         credentials = batch.credentials
         endpoint = Endpoint(batch.kind, batch.config, credentials.secrets, credentials.signing_keys)
         message = OutboundMessage(
-            delivery.event_id, delivery.type, delivery.body, delivery.sequence, delivery.events
+            delivery.event_id, delivery.type, delivery.body, delivery.sequence, delivery.events, delivery.text
         )
         try:
             transport = self._resources.transports[batch.kind]
@@ -223,7 +226,7 @@ class DeliveryActivities:
         outcome = classify_status(result.status)
         return finish(
             outcome,
-            None if outcome is DeliveryOutcome.ACCEPTED else f"HTTP {result.status}",
+            result.error or (None if outcome is DeliveryOutcome.ACCEPTED else f"HTTP {result.status}"),
             status=result.status,
             excerpt=scrub_text(result.excerpt)[:MAX_EXCERPT] or None,
             ticket=_sanitize(result.ticket_ref, MAX_TICKET_LENGTH),

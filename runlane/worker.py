@@ -206,7 +206,10 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
     )
     async with open_client(policy, settings.outbound_ca_file) as http:
         outbound = SenderResources(
-            http, build_transports(policy), Keyring.from_passphrases(settings.secret_key_texts)
+            http,
+            build_transports(policy, settings.outbound_ca_file),
+            Keyring.from_passphrases(settings.secret_key_texts),
+            browser_url=settings.browser_url,
         )
         worker = Worker(
             client,

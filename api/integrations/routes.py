@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, replace
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID
 
 from fastapi import Path, Response
@@ -24,9 +24,9 @@ from api.integrations.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
-from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
+from runlane.core.errors import Conflict, Invalid, NotFound, PreconditionRequired, Stale
 from runlane.integrations import replay, service
-from runlane.integrations.model import IntegrationKind
+from runlane.integrations.model import IntegrationKind, list_presets
 from runlane.integrations.secrets import IntegrationRef
 from runlane.integrations.transports.masking import mask_config
 from runlane.integrations.transports.webhook_signing import generate_signing_key
@@ -57,7 +57,7 @@ async def create_integration(
         access.workspace_id,
         secrets=secrets,
         signing_key=key,
-        **body.model_dump(exclude={"secrets", "reason"}),
+        **_apply_preset(body.kind, body),
     )
     row = await service.create_integration(
         access.conn, request, resources.keyring, access.audit_context(body.reason)
@@ -95,7 +95,7 @@ async def update_integration(
     row = await service.get_integration(access.conn, ref)
     resources.transports[row.kind].validate(row.config if body.config is None else body.config, secrets)
     changes = service.IntegrationUpdate(
-        parse_if_match(if_match), secrets=secrets, **body.model_dump(exclude={"secrets"})
+        parse_if_match(if_match), secrets=secrets, **_apply_preset(row.kind, body)
     )
     row = await service.update_integration(
         access.conn, ref, changes, resources.keyring, access.audit_context(None)
@@ -244,3 +244,19 @@ def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integratio
 
 def _with_signing_key(response: Response, row: service.IntegrationRow, key: str | None) -> IntegrationWithKey:
     return with_etag(response, IntegrationWithKey(**asdict(row), signing_key=key))
+
+
+def _apply_preset(kind: IntegrationKind, body: NewIntegration | IntegrationPatch) -> dict[str, Any]:
+    """Return a request's settings, with the preset's filter where the request gives none."""
+    values, presets = body.model_dump(exclude={"secrets", "reason", "preset"}), list_presets(kind)
+    if body.preset is None:
+        return values
+    if body.preset not in presets:
+        detail = f"A {kind} integration cannot use the preset '{body.preset}'. Use {', '.join(presets)}."
+        raise Invalid(detail, code="integration.events", fields={"preset": detail})
+    preset = presets[body.preset]
+    severity = body.min_severity if "min_severity" in body.model_fields_set else None
+    return values | {
+        "events": body.events or list(preset.events),
+        "min_severity": severity or preset.min_severity,
+    }

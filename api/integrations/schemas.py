@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
 from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, Timestamp
 from runlane.events import Severity
-from runlane.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind
+from runlane.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind, Preset
 
 MAX_ENTRIES = 100
 MAX_SECRETS = 50
@@ -46,6 +46,13 @@ Events = Annotated[
     ),
 ]
 MinSeverity = Annotated[Severity, AfterValidator(_reject_none)]
+PresetChoice = Annotated[
+    Preset | None,
+    Field(
+        description="Sets `events` and `min_severity`, unless you give them too. `urgent-findings` selects "
+        "new high and critical findings."
+    ),
+]
 
 
 class NewIntegration(ReasonRequest):
@@ -54,9 +61,12 @@ class NewIntegration(ReasonRequest):
     kind: IntegrationKind
     name: IntegrationName
     config: JsonObject = Field(
-        description="Settings, depending on the kind.", examples=[{"url": "https://hooks.test/in"}]
+        default_factory=dict,
+        description="Settings, depending on the kind.",
+        examples=[{"url": "https://hooks.test/in"}],
     )
     secrets: Secrets = Field(default_factory=dict)
+    preset: PresetChoice = None
     events: Events = Field(default_factory=list)
     min_severity: MinSeverity = Severity.INFO
     is_ordered: bool = Field(
@@ -71,6 +81,7 @@ class IntegrationPatch(RequestModel):
     name: IntegrationName | None = None
     config: JsonObject | None = None
     secrets: Secrets | None = None
+    preset: PresetChoice = None
     events: Events | None = None
     min_severity: MinSeverity | None = None
     is_ordered: bool | None = None

@@ -19,7 +19,10 @@ class IntegrationKind(StrEnum):
 
     WEBHOOK = "webhook"
     SLACK = "slack"
+    TEAMS = "teams"
+    DISCORD = "discord"
     TELEGRAM = "telegram"
+    EMAIL = "email"
     GITHUB = "github"
     JIRA = "jira"
     LINEAR = "linear"
@@ -53,10 +56,45 @@ TEST_EVENT: Final = "integration.test"
 TICKET_KINDS: Final = frozenset({IntegrationKind.GITHUB, IntegrationKind.JIRA, IntegrationKind.LINEAR})
 """The kinds that keep one ticket per finding and receive only vulnerability events."""
 
-CHAT_KINDS: Final = frozenset({IntegrationKind.SLACK, IntegrationKind.TELEGRAM})
-"""The kinds that people read. Only these receive a burst of events as a digest."""
+CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind.WEBHOOK}
+"""Chats and email. Only these receive a burst of events as a digest."""
 
 _FINDING_PREFIX: Final = "vulnerability."
+
+
+class Preset(StrEnum):
+    """The name of a ready-made event filter."""
+
+    URGENT_FINDINGS = "urgent-findings"
+    NEW_FINDINGS = "new-findings"
+    FINDING_ACTIVITY = "finding-activity"
+    NEW_HOSTS = "new-hosts"
+    FAILURES = "failures"
+    EVERYTHING = "everything"
+
+
+@dataclass(frozen=True, slots=True)
+class PresetFilter:
+    label: str
+    events: tuple[str, ...]
+    min_severity: Severity = Severity.INFO
+
+
+def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
+    """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
+    closing = ["vulnerability.resolved"] if kind in TICKET_KINDS else []
+    new = ("vulnerability.detected", "vulnerability.reopened", *closing)
+    failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
+    presets = {
+        Preset.URGENT_FINDINGS: PresetFilter("New high and critical findings", new, Severity.HIGH),
+        Preset.NEW_FINDINGS: PresetFilter("All new findings", new),
+        Preset.FINDING_ACTIVITY: PresetFilter("New, triaged and resolved findings", ("vulnerability.*",)),
+        Preset.NEW_HOSTS: PresetFilter("New hosts and open ports", ("asset.discovered", "asset.port.opened")),
+        Preset.FAILURES: PresetFilter("Failed runs, schedules and work items", failures),
+        Preset.EVERYTHING: PresetFilter("Everything but routine events", ()),
+    }
+    return {name: each for name, each in presets.items() if all(supports_event(kind, e) for e in each.events)}
+
 
 RETRY_DELAYS: Final = (
     timedelta(seconds=5),

@@ -8,10 +8,10 @@ that the failure count in that row stays accurate.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import update
@@ -41,6 +41,8 @@ from runlane.integrations.model import (
 )
 from runlane.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.integrations.service import IntegrationIdentity, build_event
+from runlane.messages.model import EventSummary, Message
+from runlane.messages.service import describe_events
 
 LEASE: Final = timedelta(seconds=60)
 """How long a sender owns a claimed delivery. Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
@@ -64,12 +66,13 @@ class ClaimedDelivery:
     type: str
     subject: str
     sequence: int
-    body: Mapping[str, object]
+    body: Mapping[str, Any]
     events: int
     attempt: int
     refusals: int
     losses: int
     has_ticket: bool
+    text: Message = field(default_factory=Message)
 
     @property
     def is_lost(self) -> bool:
@@ -222,10 +225,13 @@ WHERE id = $1
 """
 
 
-async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
+async def claim_deliveries(
+    conn: Connection, integration_id: UUID, keyring: Keyring, base_url: str = ""
+) -> DeliveryBatch | None:
     """Reserve the messages that are due to be sent to an integration. Return None if there are none.
 
     The caller must commit before sending the messages, and call `release_sender` when it stops sending.
+    Links to the console start with `base_url`.
 
     If the integration requires ordered delivery or has been failing, messages are reserved one at a time. If
     the receiver asked for a pause with `Retry-After`, only test messages are reserved until the pause ends.
@@ -249,6 +255,9 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
     except (Unavailable, Defect) as error:
         secrets_error = f"The integration's secrets cannot be read: {error.detail}"
     claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
+    if endpoint["kind"] != IntegrationKind.WEBHOOK:
+        texts = await describe_events(conn, [_summarize(ref, each) for each in claimed], base_url)
+        claimed = tuple(replace(each, text=text) for each, text in zip(claimed, texts, strict=True))
     return DeliveryBatch(
         ref,
         IntegrationKind(endpoint["kind"]),
@@ -258,6 +267,11 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
         claimed,
         secrets_error,
     )
+
+
+def _summarize(ref: IntegrationRef, delivery: ClaimedDelivery) -> EventSummary:
+    data = {"changes": delivery.body.get("changes"), **delivery.body.get("payload", {})}
+    return EventSummary(ref.workspace_id, delivery.type, delivery.subject, data, delivery.events)
 
 
 async def finalize_attempts(

@@ -17,7 +17,8 @@ from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
 from runlane.events.digests import get_severity, severities_from
-from runlane.notifications.model import format_text, matches_pattern
+from runlane.messages.model import add_count
+from runlane.notifications.model import matches_pattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,7 @@ FROM notification_state
 """
 
 _NOTIFICATIONS: Final = """
-SELECT seq AS position, workspace_id, recipient, id, type, severity, subject, run_id, target_id, data,
+SELECT seq AS position, workspace_id, recipient, id, type, severity, subject, run_id, target_id, data, title,
        is_digest, events, event_ids, occurred_at, created_at, updated_at, read_at
 FROM notifications
 WHERE seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3 AND recipient = $4)
@@ -174,9 +175,9 @@ def _event_item(row: Record) -> FeedItem:
 
 
 def _notification_item(row: Record) -> FeedItem:
-    hidden = ("position", "workspace_id", "recipient")
+    hidden = ("position", "workspace_id", "recipient", "title")
     fields = {name: value for name, value in row.items() if name not in hidden}
-    fields["text"] = format_text(row["type"], row["events"], row["data"])
+    fields["text"] = add_count(row["title"], row["events"])
     severity = Severity(row["severity"])
     # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)

@@ -26,9 +26,6 @@ BULK_DIGEST_IDLE: Final = timedelta(minutes=10)
 MAX_DIGEST_AGE: Final = timedelta(hours=1)
 MAX_DIGEST_IDS: Final = 10
 
-_DETAIL_FIELDS: Final = ("name", "value", "url", "check_id", "step_id", "reason", "error_type", "error")
-_MAX_TEXT_LENGTH: Final = 200
-
 
 @dataclass(frozen=True, slots=True)
 class EventFacts:
@@ -190,12 +187,3 @@ def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int]
         if index and rows > max_rows:
             return index
     return len(events)
-
-
-def format_text(event_type: str, events: int, data: Mapping[str, object]) -> str:
-    """Summarize a notification in one line."""
-    words = event_type.replace(".", " ").replace("_", " ")
-    if events > 1:
-        return f"{words} ({events} times)"
-    details = [str(data[name]) for name in _DETAIL_FIELDS if data.get(name)]
-    return ": ".join([words, *details[:2]])[:_MAX_TEXT_LENGTH]

@@ -32,6 +32,8 @@ from runlane.events.digests import (
     severities_from,
 )
 from runlane.events.payloads.delivery import NotificationPayload
+from runlane.messages.model import EventSummary, add_count
+from runlane.messages.service import describe_events
 from runlane.notifications.model import (
     BULK_DIGEST_IDLE,
     DEFAULT_MIN_SEVERITY,
@@ -42,7 +44,6 @@ from runlane.notifications.model import (
     EventFacts,
     count_within_row_limit,
     digest_key,
-    format_text,
     get_cause,
     is_own_dead_letter,
     select_recipients,
@@ -69,6 +70,7 @@ class NotificationRow:
     run_id: UUID | None
     target_id: UUID | None
     data: dict[str, object]
+    title: str
     is_digest: bool
     events: int
     event_ids: list[UUID]
@@ -79,7 +81,7 @@ class NotificationRow:
 
     @property
     def text(self) -> str:
-        return format_text(self.type, self.events, self.data)
+        return add_count(self.title, self.events)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +116,8 @@ class _Draft:
         return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
 
     @property
-    def severity(self) -> Severity:
-        return max((item.facts.severity for item in self.items), key=SEVERITY_ORDER.index)
+    def most_severe(self) -> _RoutedEvent:
+        return max(self.items, key=lambda item: SEVERITY_ORDER.index(item.facts.severity))
 
 
 _IS_UNREAD: Final = notifications.c.read_at.is_(None)
@@ -159,13 +161,13 @@ ORDER BY u.ordinal
 
 _INSERT: Final = """
 INSERT INTO notifications (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                           digest_key, is_digest, events, event_ids, occurred_at)
+                           digest_key, is_digest, events, event_ids, occurred_at, title)
 SELECT u.workspace_id, u.recipient, u.type, u.severity, u.subject, u.run_id, u.target_id, u.data::jsonb,
-       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at
+       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::uuid[], $7::uuid[], $8::text[],
-            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[])
+            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[], $14::text[])
   WITH ORDINALITY AS u (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                        digest_key, is_digest, events, event_ids, occurred_at, ordinal)
+                        digest_key, is_digest, events, event_ids, occurred_at, title, ordinal)
 ORDER BY u.ordinal
 RETURNING id, workspace_id, type
 """
@@ -177,9 +179,11 @@ UPDATE notifications n SET
   occurred_at = greatest(n.occurred_at, u.occurred_at),
   severity = CASE WHEN array_position($7::text[], u.severity) > array_position($7, n.severity)
                   THEN u.severity ELSE n.severity END,
+  title = CASE WHEN array_position($7, u.severity) > array_position($7, n.severity)
+               THEN u.title ELSE n.title END,
   read_at = NULL
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[])
-  AS u (id, events, event_ids, severity, occurred_at)
+FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $8::text[])
+  AS u (id, events, event_ids, severity, occurred_at, title)
 WHERE n.id = u.id
 """
 
@@ -341,21 +345,34 @@ async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_Route
         DIGEST_THRESHOLD,
         MAX_DIGEST_AGE,
     )
-    drafts, additions = [], []
+    drafts: list[_Draft] = []
+    additions: dict[UUID, _Draft] = {}
     for (group, items), (recent, digest_id) in zip(groups.items(), states, strict=True):
         is_bulk = get_cause(items[0].event) is not None
         split = count_individual(len(items), recent, is_digest_open=digest_id is not None, is_bulk=is_bulk)
         drafts += [_Draft(group, [item], is_digest=False) for item in items[:split]]
         rest = _Draft(group, items[split:])
         if digest_id is not None:
-            additions.append(
-                (digest_id, len(rest.items), rest.event_ids, rest.severity, items[-1].event.time)
-            )
+            additions[digest_id] = rest
         elif rest.items:
             drafts.append(rest)
     if additions:
-        await conn.execute(_EXTEND_DIGESTS, *zip(*additions, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER)
+        rows = [
+            (key, len(rest.items), rest.event_ids, rest.most_severe.facts.severity, rest.items[-1].event.time)
+            for key, rest in additions.items()
+        ]
+        titles = await _load_titles(conn, list(additions.values()))
+        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER, titles)
     await _insert_drafts(conn, drafts)
+
+
+async def _load_titles(conn: Connection, drafts: Sequence[_Draft]) -> list[str]:
+    """Return each draft's title. An event is described once, however many recipients it has."""
+    events = [draft.most_severe.event.envelope for draft in drafts]
+    unique = {each.id: EventSummary(each.workspace_id, each.type, each.subject, each.data) for each in events}
+    messages = await describe_events(conn, list(unique.values()), has_advice=False)
+    by_id = dict(zip(unique, messages, strict=True))
+    return [by_id[event.id].title for event in events]
 
 
 async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
@@ -365,7 +382,7 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
         [draft.group.workspace_id for draft in drafts],
         [draft.group.recipient for draft in drafts],
         [event.type for event in first_events],
-        [draft.severity for draft in drafts],
+        [draft.most_severe.facts.severity for draft in drafts],
         [event.subject for event in first_events],
         [_read_id(event, "run_id") for event in first_events],
         [draft.items[0].facts.target_id for draft in drafts],
@@ -375,6 +392,7 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
         [len(draft.items) for draft in drafts],
         [draft.event_ids for draft in drafts],
         [draft.items[-1].event.time for draft in drafts],
+        await _load_titles(conn, drafts),
     )
     created = [
         envelope(

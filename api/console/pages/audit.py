@@ -17,23 +17,11 @@ from api.events.routes import get_event
 from api.events.schemas import Subject
 from api.schemas import Name, Timestamp
 from runlane.db.crud import not_found
+from runlane.messages.model import get_subject_path
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.audit_trail import AuditFilter, AuditRecord, ExportFormat
 
-_COLLECTIONS: Final = {
-    "vulnerability": "findings",
-    "asset": "inventory/assets",
-    "service": "inventory/services",
-}
-_LISTS: Final = {
-    "api_key": "/keys",
-    "exposure": "/exposures",
-    "member": "/members",
-    "pause": "/backlog",
-    "permission_group": "/members",
-}
-"""The list that shows each kind of subject that has no page of its own."""
 _MAX_SEQUENCE: Final = 2**62
 
 
@@ -59,8 +47,7 @@ def subject_link(subject: str) -> Link:
     If the resource has no console page, its name is shown without a link.
     """
     kind, resource_id, *_ = f"{subject}/".split("/")
-    collection = _COLLECTIONS.get(kind, f"{kind.replace('_', '-')}s")
-    return Link(f"{humanize(kind)} …{resource_id[-8:]}", _LISTS.get(kind, f"/{collection}/{resource_id}"))
+    return Link(f"{humanize(kind)} …{resource_id[-8:]}", get_subject_path(subject))
 
 
 def _describe_actor(record: AuditRecord) -> str:

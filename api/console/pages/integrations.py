@@ -10,22 +10,38 @@ from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
 from api.console.formatting import as_text, humanize
-from api.console.forms import Done, Field, Form, validate
+from api.console.forms import Done, Field, Form, invalid_fields, validate
 from api.console.pages.audit import subject_link
 from api.console.pages.keys import show_secret
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.integrations import routes as rest
-from api.integrations.schemas import Events, Integration, IntegrationName, NewIntegration
+from api.integrations.schemas import Events, Integration, IntegrationName, IntegrationPatch, NewIntegration
 from api.schemas import ReasonRequest, RequestModel
 from runlane.db.crud import require_found
-from runlane.integrations.model import IntegrationKind
+from runlane.events import LEAVES
+from runlane.integrations.model import IntegrationKind, Preset, is_selected, list_presets, list_selected_types
+from runlane.integrations.transports.smtp import Security
 from runlane.workspaces.api_keys import Scope
 
 _TOKEN: Final = Field("secrets_token", "API token", kind="password")
+_WEBHOOK_URL: Final = Field("secrets_url", "Incoming webhook URL", kind="password")
+_OPTIONAL: Final = ("config_port", "config_username", "secrets_password")
 _SETTINGS: Final = {
-    "webhook": [Field("config_url", "URL")],
-    "slack": [Field("secrets_url", "Incoming webhook URL", kind="password")],
+    "slack": [replace(_WEBHOOK_URL, help="From Incoming Webhooks in the settings of your Slack app.")],
+    "teams": [replace(_WEBHOOK_URL, help="From a Teams workflow that posts webhook requests to a channel.")],
+    "discord": [replace(_WEBHOOK_URL, help="From Integrations in the channel's settings.")],
+    "email": [
+        Field("config_recipients", "Recipients", "Separate addresses with commas."),
+        Field("config_sender", "Sender address", kind="email"),
+        Field("config_host", "SMTP server"),
+        Field(
+            "config_security", "Encryption", choices={"starttls": "STARTTLS", "tls": "TLS", "none": "None"}
+        ),
+        Field("config_port", "Port", "Defaults to 587 for STARTTLS, 465 for TLS and otherwise 25."),
+        Field("config_username", "User name"),
+        Field("secrets_password", "Password", kind="password"),
+    ],
     "telegram": [Field("config_chat_id", "Chat ID", "A number or @channel.", kind="text"), _TOKEN],
     "github": [Field("config_repository", "Repository", "As owner/name."), _TOKEN],
     "jira": [
@@ -35,24 +51,37 @@ _SETTINGS: Final = {
         _TOKEN,
     ],
     "linear": [Field("config_team_id", "Team ID"), _TOKEN],
+    "webhook": [Field("config_url", "URL")],
 }
-"""The required settings of each kind, named after their place in `NewIntegration`."""
+"""The settings of each kind, named after their place in `NewIntegration`."""
 
 
 class KindForm(RequestModel):
-    kind: IntegrationKind = IntegrationKind.WEBHOOK
+    kind: IntegrationKind = IntegrationKind.SLACK
+
+
+class EventsForm(RequestModel):
+    preset: Preset | None = None
+    events: Events = pydantic.Field(default_factory=list)
+    min_severity: Literal["info", "low", "medium", "high", "critical"] = "info"
 
 
 class IntegrationForm(RequestModel):
     name: IntegrationName
-    events: Events = pydantic.Field(default_factory=list)
-    min_severity: Literal["info", "low", "medium", "high", "critical"] = "info"
+    preset: Preset = Preset.URGENT_FINDINGS
     config_url: str = ""
     config_chat_id: int | str = pydantic.Field("", union_mode="left_to_right")
     config_repository: str = ""
     config_email: str = ""
     config_project: str = ""
     config_team_id: str = ""
+    config_recipients: str = ""
+    config_sender: str = ""
+    config_host: str = ""
+    config_security: Security = "starttls"
+    config_port: int | None = None
+    config_username: str = ""
+    secrets_password: str = ""
     secrets_url: str = ""
     secrets_token: str = ""
 
@@ -60,7 +89,8 @@ class IntegrationForm(RequestModel):
         nested: dict[str, dict[str, object]] = {"config": {}, "secrets": {}}
         for field in _SETTINGS[kind]:
             section, _, name = field.name.partition("_")
-            nested[section][name] = getattr(self, field.name)
+            if field.name in self.model_fields_set:
+                nested[section][name] = getattr(self, field.name)
         return validate(
             NewIntegration,
             {"kind": kind, **nested, **self.model_dump(include=set(NewIntegration.model_fields))},
@@ -77,6 +107,18 @@ def _kind_label(kind: str) -> str:
     return "GitHub" if kind == "github" else humanize(kind)
 
 
+def _describe_events(integration: Integration) -> object:
+    labels = {
+        (each.events, each.min_severity): each.label for each in list_presets(integration.kind).values()
+    }
+    return labels.get((tuple(integration.events), integration.min_severity), integration.events or "All")
+
+
+def _preset_field(kind: IntegrationKind, help_text: str = "") -> Field:
+    presets = list_presets(kind)
+    return Field("preset", "What to send", help_text, choices={name: presets[name].label for name in presets})
+
+
 @page("/integrations", Scope.INTEGRATIONS_READ, "Integrations")
 async def list_integrations(context: Context) -> View:
     found = await rest.list_integrations(context.access, context.query(PageQuery))
@@ -84,11 +126,13 @@ async def list_integrations(context: Context) -> View:
         Column("Status", _status, "s"),
         Column("Integration", lambda row: Link(row.name, f"/integrations/{row.id}"), sort="name"),
         Column("Kind", lambda row: _kind_label(row.kind), "s"),
-        Column("Events", lambda row: row.events or "All"),
+        Column("Events", _describe_events),
         Column("Last delivery", "delivered_at", "s"),
     ]
     table = Table(
-        found.items, columns, empty="No integrations yet. Send findings to chat, a tracker or a webhook."
+        found.items,
+        columns,
+        empty="No integrations yet. Send findings to chat, email, a tracker or a webhook.",
     )
     return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
 
@@ -100,7 +144,7 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     facts = {
         "Kind": _kind_label(integration.kind),
         **{humanize(name): as_text(value) for name, value in integration.config.items()},
-        "Events": integration.events or "All",
+        "Events": _describe_events(integration),
         "Minimum severity": Severity(integration.min_severity),
         "Last delivery": integration.delivered_at,
         "Failing since": integration.failing_since,
@@ -115,7 +159,9 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
         Column("Created", "created_at", "s"),
     ]
     table = Table(deliveries.items, columns, title="Deliveries", empty="Nothing has been sent yet.")
-    verbs = ("test", "disable", "delete") if integration.status == "active" else ("enable", "delete")
+    verbs = (
+        ("test", "events", "disable", "delete") if integration.status == "active" else ("enable", "delete")
+    )
     actions = [f"/integrations/{integration_id}/{verb}" for verb in verbs]
     return View(
         integration.name,
@@ -188,11 +234,34 @@ async def create_integration(context: Context, kind: str) -> Form:
 
     fields = [
         Field("name"),
-        *(replace(field, is_required=True) for field in settings),
-        Field("events"),
-        Field("min_severity", "Minimum severity"),
+        *(replace(field, is_required=field.name not in _OPTIONAL) for field in settings),
+        _preset_field(IntegrationKind(kind)),
     ]
     return Form(f"Enter the {_kind_label(kind)} settings.", submit, model=IntegrationForm, fields=fields)
+
+
+@action("/integrations/{integration_id:uuid}/events", Scope.INTEGRATIONS_WRITE, "Choose events")
+async def choose_events(context: Context, integration_id: UUID) -> Form:
+    response = Response()
+    integration = await rest.get_integration(context.access, integration_id, response)
+
+    async def submit(body: EventsForm) -> None:
+        if not (body.preset or body.events):
+            raise invalid_fields({"events": "Select a preset or at least one event."})
+        patch = validate(IntegrationPatch, {"preset": body.preset} if body.preset else body.model_dump())
+        await rest.update_integration(
+            context.access, context.resources, integration_id, patch, response, response.headers["ETag"]
+        )
+
+    kind = integration.kind
+    choices = {name: name for name in sorted(LEAVES) if is_selected(kind, [name], name)}
+    fields = [
+        _preset_field(kind, "A preset replaces the choices below."),
+        Field("min_severity", "Minimum severity", default=integration.min_severity),
+        Field("events", help="", choices=choices, default=list_selected_types(kind, integration.events)),
+    ]
+    text = f"Choose what to send to “{integration.name}”."
+    return Form(text, submit, "Events changed.", model=EventsForm, fields=fields)
 
 
 @action("/integrations/{integration_id:uuid}/test", Scope.INTEGRATIONS_WRITE, "Send test")

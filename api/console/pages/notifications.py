@@ -6,14 +6,14 @@ from typing import Literal
 import pydantic
 
 from api.console.components import Column, Filters, Link, Pager, Severity, Status, Table, View
-from api.console.formatting import humanize, plural, sentence
+from api.console.formatting import humanize, plural
 from api.console.forms import IDS, Field, Form, get_selection
-from api.console.pages.audit import subject_link
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
 from api.notifications.schemas import EventType, InboxQuery, MarkRequest, Notification
 from api.schemas import RequestModel
 from runlane import events
+from runlane.messages.model import EventSummary, get_event_path
 from runlane.notifications import rules
 from runlane.notifications.model import Preferences, may_notify
 from runlane.workspaces.api_keys import Scope
@@ -24,11 +24,9 @@ class PreferencesForm(RequestModel):
     muted_types: list[EventType] = pydantic.Field(default_factory=list, max_length=50)
 
 
-def _link(notification: Notification) -> Link:
-    text = sentence(notification.text)
-    if notification.events > 1 and notification.run_id:
-        return Link(text, f"/runs/{notification.run_id}")
-    return Link(text, subject_link(notification.subject).path)
+def _link(context: Context, row: Notification) -> Link:
+    event = EventSummary(context.access.workspace_id, row.type, row.subject, row.data, row.events)
+    return Link(row.text, get_event_path(event))
 
 
 @page("/notifications", Scope.NOTIFICATIONS_READ, "Notifications")
@@ -36,7 +34,7 @@ async def list_notifications(context: Context) -> View:
     found = await rest.list_notifications(context.access, context.query(InboxQuery))
     columns = [
         Column("Severity", lambda row: Severity(row.severity), "xs"),
-        Column("Notification", _link),
+        Column("Notification", partial(_link, context)),
         Column("Status", lambda row: Status("read" if row.read_at else "unread"), "s"),
         Column("Time", "occurred_at", "s"),
     ]

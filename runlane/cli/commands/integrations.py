@@ -24,7 +24,7 @@ from runlane.cli.output import (
     print_rows,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Send events to webhooks, chat and issue trackers.")
+app = typer.Typer(no_args_is_help=True, help="Send events to webhooks, chat, email and issue trackers.")
 
 PATH: Final = "/v1/integrations"
 DELIVERIES: Final = "/v1/deliveries"
@@ -57,6 +57,14 @@ Events = Annotated[
     list[str] | None,
     typer.Option("--event", help="Event type or pattern, such as asset.*. Repeatable; defaults to all."),
 ]
+Preset = Annotated[
+    str | None,
+    typer.Option(
+        "--preset",
+        help="What to send: urgent-findings (new high and critical), new-findings, finding-activity, "
+        "new-hosts, failures or everything.",
+    ),
+]
 Severity = Annotated[
     str | None,
     typer.Option("--severity", help="Minimum severity: info, low, medium, high or critical."),
@@ -65,10 +73,13 @@ Severity = Annotated[
 
 @app.command("create")
 def create(
-    kind: Annotated[str, typer.Argument(help="webhook, slack, telegram, github, jira or linear.")],
+    kind: Annotated[
+        str, typer.Argument(help="webhook, slack, teams, discord, telegram, email, github, jira or linear.")
+    ],
     name: str,
     settings: Settings = None,
     secrets: SecretsFile = None,
+    preset: Preset = None,
     event: Events = None,
     severity: Severity = None,
     ordered: Annotated[
@@ -79,7 +90,7 @@ def create(
 ) -> None:
     """Create an integration. A webhook's signing key is shown only once."""
     body: Json = {"kind": kind, "name": name, "config": _config(settings), "is_ordered": ordered}
-    body |= {"secrets": _secrets(secrets), "events": list(event or ()), "reason": reason}
+    body |= {"secrets": _secrets(secrets), "preset": preset, "events": list(event or ()), "reason": reason}
     body |= {"min_severity": severity} if severity else {}
     with open_client() as client:
         created = client.post(PATH, body)
@@ -109,6 +120,7 @@ def update(
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     settings: Settings = None,
     secrets: SecretsFile = None,
+    preset: Preset = None,
     event: Events = None,
     severity: Severity = None,
     ordered: Annotated[bool | None, typer.Option("--ordered/--unordered", help="Deliver in order.")] = None,
@@ -117,6 +129,7 @@ def update(
     """Update an integration. Each given option replaces its current value."""
     given: Json = {"name": name, "min_severity": severity, "is_ordered": ordered, "events": event or None}
     given |= {"config": _config(settings) or None, "secrets": _secrets(secrets) if secrets else None}
+    given |= {"preset": preset}
     changes = {key: value for key, value in given.items() if value is not None}
     with open_client() as client:
         result = client.patch(f"{PATH}/{client.resolve_name(PATH, integration)}", changes)

@@ -66,6 +66,7 @@ notifications = table(
     nullable("run_id", sa.Uuid),
     nullable("target_id", sa.Uuid),
     required("data", JSONB),  # Payload of the first event.
+    required("title", sa.Text, default="''"),  # Of the most severe event.
     required("digest_key", sa.Text),
     required("is_digest", sa.Boolean),
     required("events", sa.Integer),

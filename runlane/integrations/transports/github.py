@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, RootModel, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
 from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse
-from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient, format_code_block
+from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient
 from runlane.integrations.transports.transport import DeliveryRejected, SendResult
 
 API_URL: Final = "https://api.github.com"
@@ -81,7 +81,7 @@ class GithubTracker:
 
     async def open(self, finding: TicketContent) -> Ticket:
         labels = [finding.marker, *self._labels]
-        body = {"title": finding.title, "body": format_code_block(finding.lines()), "labels": labels}
+        body = {"title": finding.title, "body": finding.markdown, "labels": labels}
         issue = await self._client.fetch("POST", self._issues, body, _Issue)
         # GitHub drops labels that the token may not set, and later events would not find the issue.
         if finding.marker not in {label.name for label in issue.labels}:
@@ -102,8 +102,9 @@ class GithubTracker:
         return any(finding.event_marker in (comment.body or "") for comment in comments.root)
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
-        await self._client.request("POST", f"{self._issues}/{ticket.key}/comments", {"body": body})
+        await self._client.request(
+            "POST", f"{self._issues}/{ticket.key}/comments", {"body": finding.markdown}
+        )
 
     async def reopen(self, ticket: Ticket) -> None:
         await self._client.request("PATCH", f"{self._issues}/{ticket.key}", {"state": "open"})

@@ -141,7 +141,7 @@ async def send_request(
             "The integration's endpoint URL is invalid. Correct it in the integration's settings."
         ) from error
     except _NETWORK_ERRORS as error:
-        raise EndpointUnreachable(redact_excerpt(_describe_error(error), request.sensitive)) from error
+        raise EndpointUnreachable(redact_excerpt(describe_error(error), request.sensitive)) from error
     headers = {name.lower(): value for name, value in response.headers.items()}
     return OutboundResponse(response.status_code, headers, body, request.sensitive, is_truncated)
 
@@ -207,7 +207,7 @@ async def _read_body(response: httpx2.Response, limit: int, *, is_optional: bool
     return bytes(body), False
 
 
-def _describe_error(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, SSLCertVerificationError):

@@ -14,6 +14,7 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.formatting import LINK_TEXT
 from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient
 from runlane.integrations.transports.transport import DeliveryRejected
 
@@ -97,7 +98,7 @@ class JiraTracker:
             "project": {"key": self._config.project},
             "issuetype": {"name": self._config.issue_type},
             "summary": finding.title,
-            "description": _build_document(finding.lines()),
+            "description": _build_document(finding),
             "labels": [finding.marker, *self._config.labels],
         }
         issue = await self._client.fetch("POST", f"{self._api}/issue", {"fields": fields}, _CreatedIssue)
@@ -110,7 +111,7 @@ class JiraTracker:
         return finding.event_marker.encode() in response.body
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        body = {"body": _build_document(finding.lines(), finding.text.title)}
+        body = {"body": _build_document(finding)}
         await self._client.request("POST", f"{self._api}/issue/{ticket.key}/comment", body)
 
     async def reopen(self, ticket: Ticket) -> None:
@@ -136,11 +137,20 @@ class JiraTracker:
         return Ticket(key, f"{self._config.url}/browse/{key}", is_open, is_new)
 
 
-def _build_document(lines: list[str], heading: str = "") -> dict[str, object]:
-    """Build Jira rich text (Atlassian Document Format): an optional heading, then `lines` as a code block."""
-    code = {"type": "codeBlock", "content": [{"type": "text", "text": "\n".join(lines)}]}
-    intro = [{"type": "paragraph", "content": [{"type": "text", "text": heading}]}] if heading else []
-    return {"type": "doc", "version": 1, "content": [*intro, code]}
+def _build_document(finding: TicketContent) -> dict[str, object]:
+    """Build Jira rich text (Atlassian Document Format), whose text nodes are never parsed as markup."""
+    paragraphs = [
+        [_text(finding.text.title)],
+        *([_text(f"{label}: ", type="strong"), _text(value)] for label, value in finding.text.facts),
+        [_text(LINK_TEXT, type="link", attrs={"href": finding.text.url})],
+        [_text(finding.event_marker)],
+    ]
+    content = [{"type": "paragraph", "content": nodes} for nodes in paragraphs]
+    return {"type": "doc", "version": 1, "content": content}
+
+
+def _text(text: str, **mark: object) -> dict[str, object]:
+    return {"type": "text", "text": text, **({"marks": [mark]} if mark else {})}
 
 
 def _is_done(status: _Status) -> bool:

@@ -23,7 +23,6 @@ from runlane.integrations.transports.tickets import (
     TicketContent,
     TrackerClient,
     TrackerError,
-    format_code_block,
     parse_response,
 )
 from runlane.integrations.transports.transport import DeliveryRejected, SendResult
@@ -156,7 +155,7 @@ class LinearTracker:
             "id": self._id(finding.marker),
             "teamId": str(self._config.team_id),
             "title": finding.title,
-            "description": format_code_block(finding.lines()),
+            "description": finding.markdown,
         }
         return _ticket(
             (await self._execute(_OPEN, {"input": issue}, _CreateResult)).created.issue, is_new=True
@@ -167,8 +166,7 @@ class LinearTracker:
         return bool((await self._execute(_COMMENTS, variables, _Comments)).comments.nodes)
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
-        comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": body}
+        comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": finding.markdown}
         await self._execute(_COMMENT, {"input": comment}, _Ignored)
 
     async def reopen(self, ticket: Ticket) -> None:

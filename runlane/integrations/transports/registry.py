@@ -3,21 +3,26 @@
 from collections.abc import Mapping
 
 from runlane.integrations.model import IntegrationKind
+from runlane.integrations.transports import discord, slack, teams
+from runlane.integrations.transports.chat_webhook import ChatWebhookTransport
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.github import GithubConfig, GithubSecrets, GithubTracker
 from runlane.integrations.transports.jira import JiraConfig, JiraSecrets, JiraTracker
 from runlane.integrations.transports.linear import LinearConfig, LinearSecrets, LinearTracker
-from runlane.integrations.transports.slack import SlackTransport
+from runlane.integrations.transports.smtp import EmailTransport
 from runlane.integrations.transports.telegram import TelegramTransport
 from runlane.integrations.transports.tickets import TicketTransport
 from runlane.integrations.transports.transport import Transport
 from runlane.integrations.transports.webhook import WebhookTransport
 
 
-def build_transports(policy: EgressPolicy) -> Mapping[IntegrationKind, Transport]:
+def build_transports(policy: EgressPolicy, ca_file: str = "") -> Mapping[IntegrationKind, Transport]:
     return {
         IntegrationKind.WEBHOOK: WebhookTransport(policy),
-        IntegrationKind.SLACK: SlackTransport(policy),
+        IntegrationKind.SLACK: ChatWebhookTransport(policy, slack.render, slack.GONE_ERRORS),
+        IntegrationKind.TEAMS: ChatWebhookTransport(policy, teams.render),
+        IntegrationKind.DISCORD: ChatWebhookTransport(policy, discord.render, discord.GONE_ERRORS),
+        IntegrationKind.EMAIL: EmailTransport(policy, ca_file),
         IntegrationKind.TELEGRAM: TelegramTransport(policy),
         IntegrationKind.GITHUB: TicketTransport(policy, GithubConfig, GithubSecrets, GithubTracker),
         IntegrationKind.JIRA: TicketTransport(policy, JiraConfig, JiraSecrets, JiraTracker),

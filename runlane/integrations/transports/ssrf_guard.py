@@ -56,11 +56,7 @@ def open_client(
     Raises:
         OSError: `ca_file` is unreadable or contains no certificate.
     """
-    # The shared context must not be changed.
-    trusted = create_ssl_context() if ca_file else ssl_context()
-    context = httpx2.create_ssl_context(trusted or True, trust_env=False)
-    if ca_file:
-        context.load_verify_locations(ca_file)
+    context = create_tls_context(ca_file, is_shared=not ca_file)
     return httpx2.AsyncClient(
         transport=GuardedTransport(policy, context, resolve or SystemResolver()),
         # A shared jar would leak cookies between workspaces whose endpoints are on the same host.
@@ -70,6 +66,15 @@ def open_client(
         trust_env=False,
         timeout=httpx2.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
     )
+
+
+def create_tls_context(ca_file: str, *, is_shared: bool) -> ssl.SSLContext:
+    """Return a verifying context that also trusts `ca_file`. A shared context must not be changed."""
+    trusted = ssl_context() if is_shared else create_ssl_context()
+    context = httpx2.create_ssl_context(trusted or True, trust_env=False)
+    if ca_file:
+        context.load_verify_locations(ca_file)
+    return context
 
 
 class SystemResolver:
@@ -172,14 +177,17 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         timeout_s = CONNECT_TIMEOUT_S if timeout is None else timeout
         try:
             async with asyncio.timeout(timeout_s):
+                check_port(port)
                 return await self._connect(host, port, timeout_s, socket_options)
+        except ForbiddenEndpoint as error:
+            raise DeliveryRejected(str(error)) from error
         except TimeoutError as error:
             raise httpcore2.ConnectTimeout(
                 f"Could not connect to {host}:{port} within {timeout_s:g} s."
             ) from error
 
-    async def _resolve_allowed(self, host: str, port: int) -> Sequence[str]:
-        _require_port(port)
+    async def resolve_allowed(self, host: str, port: int) -> Sequence[str]:
+        """Return the addresses to try, or raise `DeliveryRejected` if any of the host's is forbidden."""
         addresses = await self._addresses(host, port)
         if not all(self._policy.allows(address, internal_only=self._internal_only) for address in addresses):
             # Naming the address would leak internal DNS data.
@@ -218,7 +226,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         timeout_s: float,
         socket_options: Iterable[httpcore2.SOCKET_OPTION] | None,
     ) -> httpcore2.AsyncNetworkStream:
-        addresses = await self._resolve_allowed(host, port)
+        addresses = await self.resolve_allowed(host, port)
         last_error: Exception = httpcore2.ConnectError("The host has no address to connect to.")
         for address in addresses:
             try:
@@ -244,12 +252,11 @@ class _ProxyBackend(GuardedBackend):
             raise httpcore2.ConnectError(error.detail) from error
         if proxy is None:
             return await super()._connect(host, port, timeout_s, socket_options)
-        if parse_address(host) is None and matches_host(self._policy.proxy_hosts, host, port):
-            _require_port(port)
-            if (host, port) not in self._policy.platform_servers:
-                return await self._open_tunnel(proxy, host, port)
+        is_trusted = parse_address(host) is None and matches_host(self._policy.proxy_hosts, host, port)
+        if is_trusted and (host, port) not in self._policy.platform_servers:
+            return await self._open_tunnel(proxy, host, port)
         try:
-            *others, last = await self._resolve_allowed(host, port)
+            *others, last = await self.resolve_allowed(host, port)
             for address in others:
                 with suppress(httpcore2.ConnectError, TimeoutError):
                     async with asyncio.timeout(timeout_s / (len(others) + 1)):
@@ -280,13 +287,6 @@ class _ProxyBackend(GuardedBackend):
                 f"The proxy answered HTTP {response.status}. Check its rules and HTTPS_PROXY."
             )
         return stream
-
-
-def _require_port(port: int) -> None:
-    try:
-        check_port(port)
-    except ForbiddenEndpoint as error:
-        raise DeliveryRejected(str(error)) from error
 
 
 @dataclass(slots=True)

@@ -12,9 +12,10 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, StringConstraints, ValidationError
 
 from runlane.integrations.transports.config import BaseTransport, BaseUrl, TransportConfig
-from runlane.integrations.transports.formatting import MessageText, format_message
+from runlane.integrations.transports.formatting import LINK_TEXT
 from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse, post_json
 from runlane.integrations.transports.transport import Endpoint, EndpointGone, OutboundMessage, SendResult
+from runlane.messages.model import Message
 
 API_URL: Final = "https://api.telegram.org"
 MAX_MESSAGE: Final = 4_096
@@ -58,20 +59,20 @@ class TelegramTransport(BaseTransport[TelegramConfig, TelegramSecrets]):
         """Post a message. Telegram does not deduplicate, so a retry after a lost response posts it twice."""
         config, secrets = self.parse_settings(endpoint)
         url = f"{config.api_url}/bot{secrets.token}/sendMessage"
-        body = orjson.dumps(_body(config, format_message(message)))
+        body = orjson.dumps(_body(config, message.text))
         response = await post_json(client, url, body, (secrets.token, secrets.token.partition(":")[2]))
         return _to_result(response, at)
 
 
-def render(content: MessageText) -> str:
+def render(content: Message) -> str:
     """Render a message as Telegram HTML, dropping whole lines that do not fit.
 
     Values are formatted as code, so they cannot become mentions or links.
     """
     lines = [
-        f"<b>{escape(content.title)}</b>",
+        f"<code>{escape(content.title)}</code>",
+        f'<a href="{escape(content.url)}">{LINK_TEXT}</a>',
         *(f"<b>{escape(name)}:</b> <code>{escape(value)}</code>" for name, value in content.facts),
-        f"<i>{escape(content.footer)}</i>",
     ]
     kept: list[str] = []
     remaining = MAX_MESSAGE - _utf16_length("\n…")
@@ -87,7 +88,7 @@ def _utf16_length(text: str) -> int:
     return len(text.encode("utf-16-le")) // 2
 
 
-def _body(config: TelegramConfig, content: MessageText) -> dict[str, object]:
+def _body(config: TelegramConfig, content: Message) -> dict[str, object]:
     body: dict[str, object] = {
         "chat_id": config.chat_id,
         "text": render(content),

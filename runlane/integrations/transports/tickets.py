@@ -19,7 +19,7 @@ from pydantic import BaseModel, ValidationError
 from runlane.integrations.model import TEST_EVENT
 from runlane.integrations.transports.config import BaseTransport, ConfigT, SecretsT
 from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.formatting import MessageText, format_message, sanitize_text
+from runlane.integrations.transports.formatting import LINK_TEXT, defuse, format_code_span
 from runlane.integrations.transports.http_requests import (
     OutboundRequest,
     OutboundResponse,
@@ -33,6 +33,7 @@ from runlane.integrations.transports.transport import (
     OutboundMessage,
     SendResult,
 )
+from runlane.messages.model import Message
 
 DETECTED: Final = "vulnerability.detected"
 REOPENED: Final = "vulnerability.reopened"
@@ -50,7 +51,6 @@ MAX_MARKER_ID: Final = 36
 _OK: Final = 200
 _WHOLE_SECONDS: Final = len("2026-12-01T08:30:00")
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
-_BACKTICKS: Final = re.compile(r"`+")
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
@@ -65,10 +65,14 @@ class TicketContent:
     since: str
     """The event's time, rounded down to seconds so that it precedes any comment about it."""
     title: str
-    text: MessageText
+    text: Message
 
-    def lines(self) -> list[str]:
-        return [*(f"{name}: {value}" for name, value in self.text.facts), self.event_marker]
+    @property
+    def markdown(self) -> str:
+        """The body of the ticket or comment. Values are code, so they cannot become mentions or links."""
+        facts = [f"**{label}:** {format_code_span(value)}" for label, value in self.text.facts]
+        link = f"[{LINK_TEXT}]({self.text.url})"
+        return "\n\n".join((format_code_span(self.text.title), *facts, link, self.event_marker))
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,16 +204,13 @@ def _build_content(message: OutboundMessage) -> TicketContent:
         raise DeliveryRejected(
             "This message summarizes several findings, but a ticket can describe only one finding."
         )
-    body, payload = message.body, message.body.get("payload")
-    fields = payload if isinstance(payload, Mapping) else {}
-    severity, check_id = fields.get("severity", "unknown"), fields.get("check_id", "finding")
-    location = fields.get("url") or fields.get("asset_id") or ""
+    body = message.body
     return TicketContent(
         marker=f"runlane-{_NON_MARKER_CHARACTER.sub('', str(body.get('resourceId')))[:MAX_MARKER_ID]}",
         event_marker=f"runlane-event-{message.event_id}",
         since=f"{str(body.get('occurredAt'))[:_WHOLE_SECONDS]}Z",
-        title=sanitize_text(f"[{severity}] {check_id} {location}", MAX_SUMMARY),
-        text=format_message(message),
+        title=defuse(message.text.title)[:MAX_SUMMARY],
+        text=message.text,
     )
 
 
@@ -227,13 +228,3 @@ async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent
         if not ticket.is_open:
             await tracker.reopen(ticket)
     return ticket
-
-
-def format_code_block(lines: list[str]) -> str:
-    """Wrap untrusted lines in a Markdown code block, so that they cannot produce mentions or links.
-
-    The fence is longer than any run of backticks in the lines, so they cannot end the block early.
-    """
-    longest = max((len(run) for line in lines for run in _BACKTICKS.findall(line)), default=0)
-    fence = "`" * max(3, longest + 1)
-    return "\n".join((f"{fence}text", *lines, fence))

@@ -14,6 +14,7 @@ from httpx2 import AsyncClient
 
 from runlane.core.errors import Refused, Unavailable
 from runlane.integrations.model import IntegrationKind
+from runlane.messages.model import Message
 
 CONNECT_TIMEOUT_S: Final = 5.0
 ATTEMPT_TIMEOUT_S: Final = 15.0
@@ -74,6 +75,8 @@ class OutboundMessage:
     body: Mapping[str, object]
     sequence: int = 0
     digest_count: int = 1
+    text: Message = field(default_factory=Message)
+    """The event in words. Empty for webhooks, which send `body`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,8 @@ class SendResult:
     ticket_ref: str | None = None
     is_new_ticket: bool = False
     """Whether this attempt or an earlier one created the ticket for this event."""
+    error: str | None = None
+    """What went wrong, if `status` does not say it."""
 
 
 class Transport(Protocol):

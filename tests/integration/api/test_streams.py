@@ -256,7 +256,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
     assert not set(ann.ids()) & set(ben.ids())
     assert ann.ids()[-1] == ann.ids()[-2]  # the digest has grown
     assert ann.seen[-1][1]["events"] == 11
-    assert ann.seen[-1][1]["text"] == "job failed (11 times)"
+    assert ann.seen[-1][1]["text"] == "Job failed: portprobe on a deleted host (and 10 more)"
     assert (len(other.ids()), len(events.ids())) == (1, 1)
 
 

@@ -78,6 +78,19 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         {"name": "t", "config_chat_id": "-100", "secrets_token": "123456:" + "a" * 35},
         "Kind Telegram",
     ),
+    (
+        "/integrations/new/teams",
+        {"name": "m", "secrets_url": "https://example.com/"},
+        "New high and critical",
+    ),
+    ("/integrations/new/discord", {"name": "d", "secrets_url": "https://example.com/"}, "Kind Discord"),
+    (
+        "/integrations/new/email",
+        {"name": "e", "config_host": "example.com", "config_sender": MEMBER, "config_recipients": MEMBER},
+        "Kind Email",
+    ),
+    ("/integrations/{integration_id}/events", {"preset": "new-hosts"}, "New hosts and open ports"),
+    ("/integrations/{integration_id}/events", {"events": "job.failed"}, "Events job.failed"),
     ("/integrations/new/github", {"name": "g", "config_repository": "a/b", "secrets_token": "t"}, "a/b"),
     (
         "/integrations/new/jira",

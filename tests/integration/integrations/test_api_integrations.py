@@ -384,3 +384,16 @@ def _reached(target: Receiver, number: int) -> bool:
 
 def _ref(caller: Caller, created: dict[str, object]) -> IntegrationRef:
     return IntegrationRef(caller.workspace_id, UUID(str(created["id"])))
+
+
+async def test_preset_sets_the_filter_that_suits_the_kind(caller: Caller) -> None:
+    github = {"kind": "github", "name": "g", "config": {"repository": "a/b"}, "secrets": {"token": "t"}}
+    new = ["vulnerability.detected", "vulnerability.reopened"]
+
+    hook = await create_webhook(caller, events=[], preset="urgent-findings")
+    tracker = await create_webhook(caller, **github, events=[], preset="new-findings", min_severity="low")
+    refused = await caller.http.post(PATH, json={**github, "preset": "failures"})
+
+    assert (hook["events"], hook["min_severity"]) == (new, "high")
+    assert (tracker["events"], tracker["min_severity"]) == ([*new, "vulnerability.resolved"], "low")
+    assert "cannot use the preset 'failures'. Use urgent-findings" in refused.json()["detail"]

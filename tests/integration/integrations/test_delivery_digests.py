@@ -99,7 +99,7 @@ async def test_bulk_action_becomes_a_digest_from_the_first_event(delivery_harnes
         assert await delivery_harness.deliver(hook) == 1
 
     [request] = server.received
-    assert "30 × Job cancelled" in request.body.decode()
+    assert "Job cancelled: portprobe on a deleted host (and 29 more)" in request.body.decode()
 
 
 async def test_digest_excludes_backfilled_events(delivery_harness: DeliveryHarness, pool: Pool) -> None:
@@ -143,7 +143,7 @@ async def test_reenabled_integration_starts_a_new_digest(
         await delivery_harness.deliver(hook)
 
     [request] = server.received
-    assert '"7 × Job cancelled' in request.body.decode()
+    assert '"Job cancelled: portprobe on a deleted host (and 6 more)' in request.body.decode()
 
 
 async def test_existing_deliveries_are_looked_up_by_the_unique_index(

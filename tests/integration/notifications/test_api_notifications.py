@@ -26,7 +26,7 @@ async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
         ids = [row["id"] for row in rows]
         assert len(set(ids)) == 5
         assert rest["next"] is None
-        assert rows[0]["text"].startswith("job failed")
+        assert rows[0]["text"].startswith("Job failed")
 
         assert (await ann.post(f"{ROOT}/read", json={"ids": ids[:1]})).json() == {"changed": 1}
         assert (await ann.post(f"{ROOT}/read", json={"ids": ids[:2]})).json() == {"changed": 1}

@@ -36,6 +36,7 @@ from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, sender
 
+BROWSER_URL = "https://runlane.test"
 UNREACHABLE_URL = "http://127.0.0.1:1/hook"
 
 
@@ -189,5 +190,5 @@ async def open_delivery_harness(
     """Open a harness that can deliver to loopback receivers."""
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with sender() as (client, _):
-        outbound = SenderResources(client, build_transports(LOOPBACK), keyring, jitter=lambda: 0.5)
+        outbound = SenderResources(client, build_transports(LOOPBACK), keyring, lambda: 0.5, BROWSER_URL)
         yield DeliveryHarness(pool, workspace_id, keyring, DeliveryActivities(pool, outbound, concurrency))

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+from runlane.integrations.model import IntegrationKind
 from tests.support.bus.receivers import Received, Reply, reply
 
 TEAM = "0192d3a0-0000-7000-8000-0000000000aa"
@@ -202,3 +203,16 @@ def _fields(issue: Issue, requested: list[str]) -> dict[str, Any]:
 
 def _status(*, is_done: bool) -> dict[str, Any]:
     return {"name": "any", "statusCategory": {"id": 1, "key": "done" if is_done else "new"}}
+
+
+CONFIGS: Mapping[IntegrationKind, Mapping[str, object]] = {
+    IntegrationKind.GITHUB: {"repository": "acme/app", "labels": ["security"]},
+    IntegrationKind.JIRA: {"email": "me@acme.test", "project": "SEC"},
+    IntegrationKind.LINEAR: {"team_id": TEAM},
+}
+TRACKERS: Mapping[IntegrationKind, type[FakeTracker]] = {
+    IntegrationKind.GITHUB: FakeGithub,
+    IntegrationKind.JIRA: FakeJira,
+    IntegrationKind.LINEAR: FakeLinear,
+}
+KINDS = sorted(CONFIGS)

@@ -8,7 +8,7 @@ from tests.support.console.seed import HOSTILE
 CONTENT: Final = {
     "/": "2 work items failed",
     "/account": "Permission group operators",
-    "/notifications": "https://shop.acme.test/.env",
+    "/notifications": "Critical: Environment file exposed",
     "/findings": "Last seen Critical Environment file exposed",
     "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",
     "/inventory": "shop.acme.test 127.9.0.2",

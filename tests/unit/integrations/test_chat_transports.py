@@ -1,4 +1,4 @@
-"""Slack and Telegram transports: message format, length limits, escaping and error responses."""
+"""Chat transports: message format, length limits, escaping and error responses."""
 
 import logging
 from datetime import UTC, datetime
@@ -9,8 +9,7 @@ import pytest
 from runlane.core.errors import Invalid
 from runlane.integrations.model import IntegrationKind
 from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.formatting import format_message
-from runlane.integrations.transports.slack import SlackTransport
+from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.telegram import TelegramTransport
 from runlane.integrations.transports.transport import (
     Endpoint,
@@ -19,30 +18,28 @@ from runlane.integrations.transports.transport import (
     OutboundMessage,
     SendResult,
 )
+from runlane.messages.model import Message, sanitize_text
 from tests.support.bus.receivers import LOOPBACK, Receiver, Reply, receiver, reply, sender
 
 EVENT = UUID("0192d3a0-0000-7000-8000-000000000002")
 AT = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
+LINK = "https://runlane.test/console/findings/1"
 TOKEN = "123456789:AAE-abcdefghijklmnopqrstuvwxyz0123456"
 ENDLESS = b'{"ok": false, "error_code": 429, "parameters": {"retry_after": 1%s}}' % (b"0" * 30)
 HOSTILE = "<!channel> <https://evil.test|click> *b* _i_ `c` @admin & </code><b>\u202e"
 
 
-def message(count: int = 1, /, **payload: object) -> OutboundMessage:
-    body = {
-        "occurredAt": "2026-12-01T08:00:00.000000Z",
-        "outcome": "success",
-        "resourceType": "vulnerability",
-        "resourceId": "v-1",
-        "payload": payload,
-    }
-    return OutboundMessage(EVENT, "vulnerability.detected", body, digest_count=count)
+def message(title: str = "High: Expired", evidence: str = "a<b") -> OutboundMessage:
+    text = Message(title, facts=(("Evidence", evidence),), url=LINK)
+    return OutboundMessage(EVENT, "vulnerability.detected", {}, text=text)
 
 
-async def to_slack(server: Receiver, outbound: OutboundMessage) -> SendResult:
-    endpoint = Endpoint(IntegrationKind.SLACK, {}, {"url": f"{server.url}/services/T000/B000/XXXX"})
+async def to_chat(
+    server: Receiver, outbound: OutboundMessage, kind: IntegrationKind = IntegrationKind.SLACK
+) -> SendResult:
+    endpoint = Endpoint(kind, {}, {"url": f"{server.url}/services/T000/B000/XXXX"})
     async with sender() as (client, _):
-        return await SlackTransport(LOOPBACK).send(client, endpoint, outbound, AT)
+        return await build_transports(LOOPBACK)[kind].send(client, endpoint, outbound, AT)
 
 
 async def to_telegram(server: Receiver, outbound: OutboundMessage, **config: object) -> SendResult:
@@ -55,55 +52,31 @@ async def to_telegram(server: Receiver, outbound: OutboundMessage, **config: obj
 class TestSlack:
     async def test_message_uses_plain_text_blocks(self) -> None:
         async with receiver(lambda _: Reply(200, b"ok")) as server:
-            sent = await to_slack(server, message(check_id="tls.expired", severity="high"))
+            sent = await to_chat(server, message())
 
         [request] = server.received
         assert sent.status == 200
         assert request.target == "/services/T000/B000/XXXX"
         assert request.json == {
-            "text": "Vulnerability detected",
+            "text": f"High: Expired\n{LINK}",
             "mrkdwn": False,
             "unfurl_links": False,
             "unfurl_media": False,
             "blocks": [
-                {"type": "header", "text": plain("Vulnerability detected")},
-                {
-                    "type": "section",
-                    "fields": [
-                        plain("Check id\ntls.expired"),
-                        plain("Severity\nhigh"),
-                        plain("Resource\nvulnerability v-1"),
-                    ],
-                },
-                {
-                    "type": "context",
-                    "elements": [
-                        plain(f"vulnerability.detected · 2026-12-01T08:00:00.000000Z · {EVENT}"),
-                    ],
-                },
+                {"type": "header", "text": plain("High: Expired")},
+                {"type": "section", "text": plain("Evidence: a&lt;b")},
+                {"type": "section", "text": {"type": "mrkdwn", "text": f"<{LINK}|Open in Runlane>"}},
             ],
         }
 
     async def test_untrusted_text_is_escaped(self) -> None:
         async with receiver(lambda _: Reply(200, b"ok")) as server:
-            await to_slack(server, message(url=HOSTILE, **{f"<!here> {HOSTILE}": HOSTILE}))
+            await to_chat(server, message(HOSTILE, HOSTILE))
 
         [request] = server.received
-        assert b"<" not in request.body
-        assert b">" not in request.body
-        fields = request.json["blocks"][1]["fields"]
-        assert {field["type"] for field in fields} == {"plain_text"}
-        assert "&lt;!channel&gt;" in fields[0]["text"]
-
-    async def test_long_values_stay_within_the_limits(self) -> None:
-        many = {f"field{at}": "&" * 5_000 for at in range(60)}
-        async with receiver(lambda _: Reply(200, b"ok")) as server:
-            await to_slack(server, message(1_000, **many))
-
-        header, section, _ = server.received[0].json["blocks"]
-        assert header["text"]["text"] == "1000 × Vulnerability detected"
-        assert len(section["fields"]) == 10
-        assert all(len(field["text"]) <= 2_000 for field in section["fields"])
+        assert request.body.count(b"<") == request.body.count(b">") == 1
+        assert "&lt;!channel&gt;" in request.json["blocks"][1]["text"]["text"]
+        assert "@admin" not in request.json["text"]
 
     @pytest.mark.parametrize(
         ("status", "body"), [(404, b"no_service"), (410, b"channel_is_archived"), (403, b"invalid_token")]
@@ -111,26 +84,28 @@ class TestSlack:
     async def test_removed_webhook_raises_endpoint_gone(self, status: int, body: bytes) -> None:
         async with receiver(lambda _: Reply(status, body)) as server:
             with pytest.raises(EndpointGone) as raised:
-                await to_slack(server, message())
+                await to_chat(server, message())
 
         assert "XXXX" not in str(raised.value)
 
     @pytest.mark.parametrize(("status", "body"), [(400, b"invalid_blocks"), (403, b"action_prohibited")])
     async def test_client_error_returns_status_and_excerpt(self, status: int, body: bytes) -> None:
         async with receiver(lambda _: Reply(status, body)) as server:
-            sent = await to_slack(server, message())
+            sent = await to_chat(server, message())
 
         assert (sent.status, sent.excerpt) == (status, body.decode())
 
     async def test_rate_limit_returns_retry_after(self) -> None:
         async with receiver(lambda _: Reply(429, b"rate_limited", {"Retry-After": "30"})) as server:
-            sent = await to_slack(server, message())
+            sent = await to_chat(server, message())
 
         assert (sent.status, sent.retry_after_s) == (429, 30.0)
 
     def test_validation_errors_do_not_reveal_the_webhook_url(self) -> None:
         with pytest.raises(Invalid) as refused:
-            SlackTransport(EgressPolicy()).validate({"channel": "#a"}, {"url": "http://10.0.0.1/T0PS3CR3T"})
+            build_transports(EgressPolicy())[IntegrationKind.SLACK].validate(
+                {"channel": "#a"}, {"url": "http://10.0.0.1/T0PS3CR3T"}
+            )
 
         assert refused.value.fields.keys() == {"config.channel", "secrets.url"}
         assert "T0PS3CR3T" not in f"{refused.value!r} {refused.value.fields}"
@@ -139,7 +114,7 @@ class TestSlack:
 class TestTelegram:
     async def test_message_is_html_without_link_previews(self) -> None:
         async with receiver(lambda _: reply({"ok": True, "result": {"message_id": 5}})) as server:
-            sent = await to_telegram(server, message(check_id="a<b", ports=[80, 443]), thread_id=9)
+            sent = await to_telegram(server, message(), thread_id=9)
 
         [request] = server.received
         assert sent.status == 200
@@ -147,9 +122,8 @@ class TestTelegram:
         assert request.json == {
             "chat_id": -100123,
             "message_thread_id": 9,
-            "text": "<b>Vulnerability detected</b>\n<b>Check id:</b> <code>a&lt;b</code>\n"
-            "<b>Ports:</b> <code>80, 443</code>\n<b>Resource:</b> <code>vulnerability v-1</code>\n"
-            f"<i>vulnerability.detected · 2026-12-01T08:00:00.000000Z · {EVENT}</i>",
+            "text": f'<code>High: Expired</code>\n<a href="{LINK}">Open in Runlane</a>\n'
+            "<b>Evidence:</b> <code>a&lt;b</code>",
             "parse_mode": "HTML",
             "link_preview_options": {"is_disabled": True},
         }
@@ -212,19 +186,34 @@ class TestTelegram:
         assert "hunter2" not in f"{refused.value!r} {refused.value.fields}"
 
 
-def test_formatting_omits_empty_fields() -> None:
-    event = message(url=None, note="", ports=list(range(9)), is_new=True, where={"asset": "a", "gone": None})
+async def test_discord_message_has_no_mentions_or_markup() -> None:
+    async with receiver(lambda _: Reply(204)) as server:
+        await to_chat(server, message("*a* @everyone", "`[x](https://evil.test)"), IntegrationKind.DISCORD)
 
-    assert format_message(event).facts == (
-        ("Ports", "0, 1, 2, 3, 4 and 4 more"),
-        ("Is new", "yes"),
-        ("Where asset", "a"),
-        ("Resource", "vulnerability v-1"),
-    )
+    body = server.received[0].json
+    assert body["allowed_mentions"] == {"parse": []}
+    assert body["embeds"][0]["title"] == "\\*a\\* @\u200beveryone"
+    assert body["embeds"][0]["fields"] == [{"name": "Evidence", "value": "`'[x](https://evil.test)`"}]
+
+
+async def test_deleted_discord_webhook_raises_endpoint_gone() -> None:
+    async with receiver(lambda _: reply({"message": "Unknown Webhook", "code": 10015}, 404)) as server:
+        with pytest.raises(EndpointGone):
+            await to_chat(server, message(), IntegrationKind.DISCORD)
+
+
+async def test_teams_card_has_untrusted_text_only_in_text_runs() -> None:
+    async with receiver(lambda _: Reply(202)) as server:
+        await to_chat(server, message(HOSTILE, HOSTILE), IntegrationKind.TEAMS)
+
+    card = server.received[0].json["attachments"][0]["content"]
+    runs = [(run["type"], run["text"]) for block in card.pop("body") for run in block["inlines"]]
+    assert runs == [("TextRun", HOSTILE), ("TextRun", "Evidence: "), ("TextRun", HOSTILE)]
+    assert "evil" not in str(card)
 
 
 def test_invisible_characters_do_not_disguise_a_value() -> None:
-    assert format_message(message(url="a\u202eb\r\n\x1b[2Jc\u200b")).facts[0] == ("Url", "a b [2Jc")
+    assert sanitize_text("a\u202eb\r\n\x1b[2Jc\u200b", 100) == "a b [2Jc"
 
 
 def plain(text: str) -> dict[str, object]:

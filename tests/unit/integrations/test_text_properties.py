@@ -4,27 +4,29 @@ import html
 import re
 from datetime import UTC, datetime
 
-from hypothesis import given
+import orjson
+from hypothesis import example, given
 from hypothesis import strategies as st
+from markdown_it import MarkdownIt
 
-from runlane.integrations.transports import slack, telegram
-from runlane.integrations.transports.formatting import (
+from runlane.integrations.transports import discord, slack, teams, telegram
+from runlane.integrations.transports.formatting import escape, format_code_span
+from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, parse_retry_after, redact_excerpt
+from runlane.messages.model import (
     MAX_FACTS,
     MAX_TITLE,
     MAX_VALUE,
-    MessageText,
+    Message,
     sanitize_text,
 )
-from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, parse_retry_after, redact_excerpt
-from runlane.integrations.transports.tickets import format_code_block
 
 ANY = st.text(st.characters() | st.sampled_from("<>&`*_~@#|\\\r\n\u202e\ud800"), max_size=400)
 LINES = ANY.map(lambda text: sanitize_text(text, MAX_VALUE))
 MESSAGES = st.builds(
-    MessageText,
+    Message,
     title=ANY.map(lambda text: sanitize_text(text, MAX_TITLE)),
     facts=st.lists(st.tuples(LINES, LINES), max_size=MAX_FACTS).map(tuple),
-    footer=LINES,
+    url=st.just(""),
 )
 TAG = re.compile(r"</?(b|i|code)>")
 
@@ -41,7 +43,7 @@ def test_sanitizing_is_idempotent_and_yields_one_bounded_line(text: str, limit: 
 
 @given(ANY, st.integers(10, 300))
 def test_slack_text_has_no_control_characters_or_split_escapes(text: str, limit: int) -> None:
-    result = slack.escape(text, limit)
+    result = escape(text, slack.ESCAPES, limit)
 
     assert len(result) <= limit
     assert "<" not in result
@@ -58,8 +60,8 @@ def test_retry_after_parses_to_a_bounded_delay_or_none(text: str) -> None:
 
 
 @given(MESSAGES)
-def test_telegram_html_has_only_balanced_known_tags(content: MessageText) -> None:
-    result = telegram.render(content)
+def test_telegram_html_has_only_balanced_known_tags(content: Message) -> None:
+    result = telegram.render(content).replace('<a href="">Open in Runlane</a>', "", 1)
 
     assert len(result.encode("utf-16-le")) // 2 <= telegram.MAX_MESSAGE
     tags = TAG.findall(result)
@@ -67,13 +69,28 @@ def test_telegram_html_has_only_balanced_known_tags(content: MessageText) -> Non
     assert not re.search(r"[<>]", TAG.sub("", result))
 
 
-@given(st.lists(LINES, min_size=1, max_size=5))
-def test_content_cannot_close_a_code_block(lines: list[str]) -> None:
-    first, *inside, last = format_code_block(lines).splitlines()
+@given(LINES.filter(bool))
+@example("``` a ````` b`")
+def test_content_cannot_close_a_code_span(line: str) -> None:
+    _, paragraph, _ = MarkdownIt().parse(format_code_span(line))
 
-    assert inside == [line for line in lines if line] or inside == lines
-    assert first == f"{last}text"
-    assert not any(line.lstrip().startswith(last) for line in inside)
+    assert [(token.type, token.content) for token in paragraph.children or ()] == [("code_inline", line)]
+
+
+@given(st.sampled_from('&*@`"😀'))
+def test_largest_message_fits_every_chat(character: str) -> None:
+    message = Message(character * MAX_TITLE, facts=(("Description", character * MAX_VALUE),) * MAX_FACTS)
+    for_slack, for_discord = (orjson.loads(orjson.dumps(each.render(message))) for each in (slack, discord))
+
+    header, *sections = (block["text"]["text"] for block in for_slack["blocks"])
+    assert len(header) <= 150
+    assert max(map(len, sections)) <= 3_000
+    [embed] = for_discord["embeds"]
+    fields = [field["name"] + field["value"] for field in embed["fields"]]
+    assert len(embed["title"]) <= 256
+    assert max(map(len, fields)) <= 1_024
+    assert len("".join((embed["title"], embed["description"], *fields))) <= 6_000
+    assert len(orjson.dumps(teams.render(message))) <= 28_000
 
 
 @given(ANY, st.text("abcXYZ/-_0123", min_size=6, max_size=30), ANY)

@@ -15,7 +15,7 @@ from runlane.core.errors import Invalid
 from runlane.integrations.model import TEST_EVENT, IntegrationKind
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
-from runlane.integrations.transports.tickets import DETECTED, REOPENED, RESOLVED, format_code_block
+from runlane.integrations.transports.tickets import DETECTED, REOPENED, RESOLVED
 from runlane.integrations.transports.transport import (
     DeliveryRejected,
     Endpoint,
@@ -23,25 +23,14 @@ from runlane.integrations.transports.transport import (
     OutboundMessage,
     SendResult,
 )
+from runlane.messages.model import Message
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, reply, sender
-from tests.support.bus.trackers import TEAM, FakeGithub, FakeJira, FakeLinear, FakeTracker
+from tests.support.bus.trackers import CONFIGS, TRACKERS, FakeGithub, FakeTracker
 
 FINDING = UUID("0192d3a0-0000-7000-8000-00000000000f")
 AT = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
 HOSTILE = "https://a.test/`````@admin](x) <img src=x> #1 [~admin] h1. {code}"
 PAYLOAD = {"vulnerability_id": str(FINDING), "check_id": "tls.expired", "severity": "high", "url": HOSTILE}
-
-CONFIGS: Mapping[IntegrationKind, Mapping[str, object]] = {
-    IntegrationKind.GITHUB: {"repository": "acme/app", "labels": ["security"]},
-    IntegrationKind.JIRA: {"email": "me@acme.test", "project": "SEC"},
-    IntegrationKind.LINEAR: {"team_id": TEAM},
-}
-TRACKERS: Mapping[IntegrationKind, type[FakeTracker]] = {
-    IntegrationKind.GITHUB: FakeGithub,
-    IntegrationKind.JIRA: FakeJira,
-    IntegrationKind.LINEAR: FakeLinear,
-}
-KINDS = sorted(CONFIGS)
 
 
 def message(event_type: str, number: int = 0, finding: UUID = FINDING) -> OutboundMessage:
@@ -52,7 +41,8 @@ def message(event_type: str, number: int = 0, finding: UUID = FINDING) -> Outbou
         "resourceId": str(finding),
         "payload": PAYLOAD,
     }
-    return OutboundMessage(uuid5(NAMESPACE_URL, f"{event_type}/{number}"), event_type, body)
+    text = Message("High: Expired by @admin", facts=(("URL", HOSTILE),), url="https://runlane.test/f")
+    return OutboundMessage(uuid5(NAMESPACE_URL, f"{event_type}/{number}"), event_type, body, text=text)
 
 
 @dataclass
@@ -165,9 +155,8 @@ async def test_github_issue_has_a_marker_label_and_a_code_block_body() -> None:
     fields = harness.tracker.issues[0].fields
     assert result.ticket_ref == "https://github.test/acme/app/issues/1"
     assert fields["labels"] == [f"runlane-{FINDING}", "security"]
-    assert fields["title"].startswith("[high] tls.expired https://a.test/")
-    first, *_, last = fields["body"].splitlines()
-    assert (first, last) == ("``````text", "``````")
+    assert fields["title"] == "High: Expired by @\u200badmin"
+    assert f"**URL:** `````` {HOSTILE} ``````\n\n[Open in Runlane](https://runlane.test/f)" in fields["body"]
 
 
 async def test_jira_description_consists_of_text_nodes() -> None:
@@ -180,9 +169,7 @@ async def test_jira_description_consists_of_text_nodes() -> None:
     assert fields["issuetype"] == {"name": "Bug"}
     assert fields["project"] == {"key": "SEC"}
     assert (fields["description"]["type"], fields["description"]["version"]) == ("doc", 1)
-    [block] = fields["description"]["content"]
-    assert block["type"] == "codeBlock"
-    assert HOSTILE in block["content"][0]["text"]
+    assert fields["description"]["content"][1]["content"][1] == {"type": "text", "text": HOSTILE}
 
 
 async def test_linear_issue_id_is_derived_from_the_finding() -> None:
@@ -288,13 +275,6 @@ def test_validation_reports_all_errors(
 def test_every_kind_has_a_transport(kind: IntegrationKind) -> None:
     with pytest.raises(Invalid):
         build_transports(EgressPolicy())[kind].validate({"none": "of these"}, None)
-
-
-def test_code_fence_is_longer_than_any_backtick_run() -> None:
-    block = format_code_block(["```", "a ````` b"]).splitlines()
-
-    assert block[0] == "``````text"
-    assert block[-1] == "``````"
 
 
 async def test_untrusted_resource_id_cannot_inject_into_the_search_query() -> None:

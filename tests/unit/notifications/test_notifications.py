@@ -14,7 +14,6 @@ from runlane.notifications.model import (
     MuteScope,
     RoutingRule,
     digest_key,
-    format_text,
     is_known_pattern,
     is_own_dead_letter,
     may_notify,
@@ -150,11 +149,3 @@ def test_first_twenty_events_are_individual_unless_bulk_or_a_digest_is_open() ->
     assert count_individual(50, DIGEST_THRESHOLD, is_digest_open=False, is_bulk=False) == 0
     assert count_individual(1, 0, is_digest_open=True, is_bulk=False) == 0
     assert count_individual(1, 0, is_digest_open=False, is_bulk=True) == 0
-
-
-def test_text_summarizes_the_event() -> None:
-    data: dict[str, object] = {"step_id": "ports", "reason": "fatal", "error": "x" * 500}
-
-    assert format_text("job.failed", 1, data) == "job failed: ports: fatal"
-    assert format_text("job.failed", 30, data) == "job failed (30 times)"
-    assert len(format_text("job.failed", 1, {"error": "x" * 500})) == 200
