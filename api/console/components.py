@@ -168,6 +168,19 @@ class Article(Block):
 
 
 @dataclass(frozen=True)
+class QrCode(Block):
+    text: str
+    caption: str
+
+    @property
+    def svg(self) -> Markup:
+        import segno
+
+        image = segno.make_qr(self.text).svg_inline(scale=3, light="#fff", title="QR code")
+        return Markup(image)  # noqa: S704  # The text appears only as squares.
+
+
+@dataclass(frozen=True)
 class Notice(Block):
     text: object
     tone: Tone = "idle"

@@ -1,4 +1,4 @@
-"""Sign-in with a one-time link or through an OpenID Connect provider."""
+"""Sign-in with a password, with a one-time link or through an OpenID Connect provider."""
 
 import hmac
 import secrets
@@ -15,9 +15,10 @@ from api.console.formatting import with_query
 from api.console.rendering import get_path, read_values, redirect, render
 from api.dependencies import get_resources
 from api.rate_limits import get_client_address
-from runlane.core.errors import NotFound, Refused, Unauthenticated, Unavailable
+from runlane.core.errors import Invalid, NotFound, Refused, Unauthenticated, Unavailable
 from runlane.core.names import CONSOLE_PATH
-from runlane.workspaces import members, sessions
+from runlane.db.connection import Connection
+from runlane.workspaces import members, passwords, sessions
 from runlane.workspaces.api_keys import hash_secret
 
 _CSRF_COOKIE: Final = "sign-in"
@@ -27,7 +28,7 @@ _OIDC_LIFETIME: Final = timedelta(minutes=10)
 
 
 async def sign_in(request: Request) -> Response:
-    """Show the sign-in form (GET), or sign in with the token of a one-time sign-in link (POST).
+    """Show the sign-in form (GET), or sign in with a password or a one-time link's token (POST).
 
     GET never uses up the token, so a chat program can safely fetch the link to show a preview.
     """
@@ -38,14 +39,22 @@ async def sign_in(request: Request) -> Response:
     next_path = security.safe_return_path(values.get("next", ""))
     token = values.get("token", "").strip().rpartition("token=")[2]
     if request.method != "POST":
-        return _show_form(request, next_path, token=token)
+        return await _show_link_form(request, next_path, token) if token else _show_form(request, next_path)
     resources.rate_limits.sign_ins.consume(get_client_address(request.scope))
     try:
         security.require_same_origin(request)
         security.require_csrf_token(request, values.get("_csrf", ""), _CSRF_COOKIE)
-        return await start_session(request, token, next_path)
+        if resources.settings.oidc_issuer:
+            return await _use_link(request, token, next_path)
+        if token:
+            new_password = values.get("secret_new", ""), values.get("secret_repeated", "")
+            return await _use_link(request, token, next_path, new_password)
+        return await _use_password(request, values, next_path)
+    except Invalid as error:
+        return await _show_link_form(request, next_path, token, error.status, error=error.detail)
     except Refused as error:
-        return _show_form(request, next_path, error.status, error=error.detail)
+        entered = {name: values.get(name, "") for name in ("name", "workspace")}
+        return _show_form(request, next_path, error.status, error=error.detail, entered=entered)
 
 
 async def start_oidc(request: Request) -> Response:
@@ -88,7 +97,7 @@ async def finish_oidc(request: Request) -> Response:
         if len(links) > 1:
             response = _show_form(request, next_path, workspaces=links)
         else:
-            response = await start_session(request, links.popitem()[1], next_path)
+            response = await _use_link(request, links.popitem()[1].rpartition("token=")[2], next_path)
     except (Refused, Unavailable) as error:
         response = _show_form(request, next_path, error.status, error=error.detail)
     for name in (_OIDC_COOKIE, _RETURN_COOKIE):
@@ -130,22 +139,55 @@ def _derive_secrets(request: Request, seed: str) -> list[str]:
     return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
 
 
-async def start_session(request: Request, link: str, next_path: str) -> Response:
-    """Exchange a sign-in link, or its token, for a session, and return a redirect with the session cookie.
+async def _find_link_member(request: Request, token: str) -> members.MemberRow:
+    resources = get_resources(request)
+    async with resources.system_pool.acquire() as conn:
+        return await sessions.find_link_member(conn, token, resources.pepper)
 
-    Any previous session of this browser is replaced.
-    """
+
+async def _use_link(
+    request: Request, token: str, next_path: str, new_password: tuple[str, str] = ("", "")
+) -> Response:
+    """Exchange a link's token for a session. `new_password`, entered twice, replaces the member's."""
+    resources, member = get_resources(request), await _find_link_member(request, token)
+    hashed = await passwords.hash_new_password(*new_password, member.subject) if any(new_password) else None
+    previous = await cookies.load_session(request)
+    async with resources.system_connection(member.workspace_id) as conn, conn.transaction():
+        redeemed = await sessions.redeem_link(conn, member.workspace_id, token, resources.pepper)
+        if hashed:
+            await passwords.reset_password(conn, redeemed, hashed)
+        return await _start_session(request, conn, redeemed, previous, next_path)
+
+
+async def _use_password(request: Request, values: dict[str, str], next_path: str) -> Response:
+    resources = get_resources(request)
+    entered = (values.get(name, "") for name in ("name", "secret_password", "secret_code", "workspace"))
+    verified = await passwords.verify(
+        resources.system_pool, passwords.Credentials(*entered), resources.keyring
+    )
+    previous = await cookies.load_session(request)
+    async with resources.system_connection(verified.workspace_id) as conn, conn.transaction():
+        redeemed = await passwords.redeem(conn, verified)
+        return await _start_session(request, conn, redeemed, previous, next_path, used_password=True)
+
+
+async def _start_session(
+    request: Request,
+    conn: Connection,
+    redeemed: sessions.SignIn,
+    previous: sessions.Session | None,
+    next_path: str,
+    *,
+    used_password: bool = False,
+) -> Response:
+    """Replace the browser's `previous` session, and return a redirect with the new session's cookie."""
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
-    previous = await cookies.load_session(request)
-    link_token = link.rpartition("token=")[2]
-    async with resources.system_pool.acquire() as lookup:
-        workspace_id = await sessions.find_link_workspace(lookup, link_token, resources.pepper)
-    async with resources.system_connection(workspace_id) as conn, conn.transaction():
-        redeemed = await sessions.redeem_link(conn, workspace_id, link_token, resources.pepper)
-        token = await sessions.open_session(conn, redeemed, lifetime, resources.pepper)
-        if previous:
-            await sessions.close_session(conn, previous)
+    token = await sessions.open_session(
+        conn, redeemed, lifetime, resources.pepper, used_password=used_password
+    )
+    if previous:
+        await sessions.close_session(conn, previous)
     response = redirect(security.safe_return_path(next_path))
     cookies.set_cookie(request, response, cookies.SESSION_COOKIE, token, int(lifetime.total_seconds()))
     return response
@@ -168,6 +210,17 @@ async def ask_to_sign_in(request: Request) -> Response:
     error = "Your session has ended, so nothing was changed. Sign in to return to the form."
     unsaved = kept if next_path == path else {}
     return _show_form(request, next_path, HTTPStatus.UNAUTHORIZED, error=error, unsaved=unsaved)
+
+
+async def _show_link_form(
+    request: Request, next_path: str, token: str, status: int = 200, **variables: object
+) -> Response:
+    try:
+        member = await _find_link_member(request, token)
+    except Unauthenticated as error:
+        return _show_form(request, next_path, error.status, error=error.detail)
+    variables |= {"token": token, "member": member.subject, "min_length": passwords.MIN_LENGTH}
+    return _show_form(request, next_path, status, **variables)
 
 
 def _show_form(request: Request, next_path: str, status: int = 200, **variables: object) -> Response:

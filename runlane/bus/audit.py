@@ -58,9 +58,13 @@ class AuditAction(StrEnum):
     LANE_RESUME = "lane.resume"
     LIMIT = "limit.set"
     LIMIT_REMOVE = "limit.remove"
+    MEMBER_PASSWORD_SET = "member.password_set"  # noqa: S105
     MEMBER_REQUEST_REFUSED = "member.request_refused"
     MEMBER_SIGN_IN = "member.sign_in"
+    MEMBER_SIGN_IN_FAILED = "member.sign_in_failed"
     MEMBER_SIGN_IN_LINK = "member.sign_in_link"
+    MEMBER_TOTP_DISABLE = "member.totp_disable"
+    MEMBER_TOTP_ENABLE = "member.totp_enable"
     NETWORK = "network.save"
     NETWORK_CREATE = "network.create"
     NETWORK_DELETE = "network.delete"

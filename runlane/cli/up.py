@@ -71,7 +71,7 @@ async def print_console_link(platform: Platform) -> None:
         platform.settings, platform.profile.workspace_id, LOCAL_MEMBER, OPERATORS
     )
     note(f"Console       {link}")
-    note("              The link works once. Get another with `runlane sign-in`.")
+    note("              The link works once and lets you set a password. Get another with `runlane sign-in`.")
 
 
 async def _print_endpoints(platform: Platform) -> None:

@@ -1,4 +1,4 @@
-"""The issuers of API keys, invitations, sign-in links and sessions.
+"""The issuers of API keys, invitations, sign-in links, passwords and sessions.
 
 The creator of a credential sees its secret and can keep using it. So each credential lists its creator,
 followed by the issuers of the credential that the creator used, and ends with any of them. The list is empty
@@ -17,7 +17,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota
-from runlane.db.tables import api_keys, members, sessions, sign_in_links, workers
+from runlane.db.tables import api_keys, members, passwords, sessions, sign_in_links, workers
 
 MAX_ISSUERS: Final = 32
 """Issuers per credential. Every event that the credential causes carries their ids."""
@@ -41,9 +41,9 @@ def select_names(workspace_id: ColumnElement[Any], issuers: ColumnElement[Any]) 
 
 
 async def end_sign_ins(conn: Connection, workspace_id: UUID | None, issuers: Collection[UUID]) -> None:
-    """Delete the sign-in links and sessions that any of `issuers` issued, and expire their invitations."""
+    """Delete the links, passwords and sessions that come from `issuers`, and expire their invitations."""
     ids, now = list(issuers), query.clock_timestamp()
-    for table in (sign_in_links, sessions):
+    for table in (sign_in_links, passwords, sessions):
         issued = delete(table).filter_by(workspace_id=workspace_id).where(table.c.issuers.overlap(ids))
         await query.execute(conn, issued)
     invited = update(members).filter_by(workspace_id=workspace_id).where(members.c.issuers.overlap(ids))

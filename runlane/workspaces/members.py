@@ -23,7 +23,15 @@ from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import api_keys, members, permission_groups, sessions, sign_in_links, workspaces
+from runlane.db.tables import (
+    api_keys,
+    members,
+    passwords,
+    permission_groups,
+    sessions,
+    sign_in_links,
+    workspaces,
+)
 from runlane.events import EVENT_CATALOG, Leaf, envelope
 from runlane.events.payloads.administration import MemberPayload, PermissionGroupPayload
 from runlane.workspaces.api_keys import (
@@ -315,6 +323,7 @@ async def remove_member(
         caller.require_grantable(member.scopes)
         await _update(conn, member, removed_at=query.clock_timestamp(), oidc_issuer=None, oidc_subject=None)
     await close_all_sessions(conn, workspace_id, member_id)
+    await query.execute(conn, delete(passwords).filter_by(workspace_id=workspace_id, member_id=member_id))
     events = EVENT_CATALOG.member
     await _emit(
         conn, events.removed if member.status == "active" else events.invitation.cancelled, member, audit
@@ -322,10 +331,13 @@ async def remove_member(
     return member
 
 
-async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UUID) -> None:
-    """End all of a member's sessions and invalidate their unused sign-in links."""
+async def close_all_sessions(
+    conn: Connection, workspace_id: UUID, member_id: UUID, kept_id: UUID | None = None
+) -> None:
+    """End all of a member's sessions except `kept_id`, and invalidate their unused sign-in links."""
     for table in (sign_in_links, sessions):
-        await query.execute(conn, delete(table).filter_by(workspace_id=workspace_id, member_id=member_id))
+        own = delete(table).filter_by(workspace_id=workspace_id, member_id=member_id)
+        await query.execute(conn, own.where(table.c.id != kept_id))
 
 
 async def record_sign_in(conn: Connection, member: Principal, max_scopes: Collection[str] | None) -> None:
@@ -342,7 +354,8 @@ async def record_sign_in(conn: Connection, member: Principal, max_scopes: Collec
     current = await query.fetch_optional(conn, statement.where(_MAY_SIGN_IN), MemberDetails)
     if current is None or (max_scopes is not None and not set(current.scopes).issubset(max_scopes)):
         raise Unauthenticated(
-            "This link or invitation is no longer valid. Request a new one.", code="sign_in.invalid"
+            "This link, invitation or password is no longer valid. Request a new sign-in link.",
+            code="sign_in.invalid",
         )
     await _update(conn, current, signed_in_at=query.clock_timestamp(), invitation_expires_at=None)
     if current.status != "active":

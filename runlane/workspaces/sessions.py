@@ -7,7 +7,20 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Interval, Table, and_, bindparam, delete, exists, func, insert, select, true, update
+from sqlalchemy import (
+    Interval,
+    Table,
+    and_,
+    bindparam,
+    delete,
+    exists,
+    false,
+    func,
+    insert,
+    select,
+    true,
+    update,
+)
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -65,7 +78,7 @@ class SessionRow:
 
 @dataclass(frozen=True, slots=True)
 class SignIn:
-    """Permission to sign in as a member, which passes from a link to its session.
+    """Permission to sign in as a member, which passes from a link or password to its session.
 
     If `max_scopes` is set, both work only while all the member's permissions are in that list.
     """
@@ -75,15 +88,22 @@ class SignIn:
     max_scopes: list[str] | None = None
     issuers: Sequence[UUID] = ()
 
+    @property
+    def principal(self) -> Principal:
+        return Principal(
+            self.member_id, self.workspace_id, "", frozenset(), None, "member", tuple(self.issuers)
+        )
+
 
 _INVALID_LINK: Final = "This sign-in link is invalid, expired or already used. Request a new one."
 _NOW: Final = query.clock_timestamp()
 
 
 def _is_unexpired(table: Table) -> query.Condition:
-    """A link or session also expires with the API key that created the link."""
+    """A link and its session also expire with the API key that created the link. A password does not."""
     key_expired = exists().where(api_keys.c.id == table.c.issuers[1], api_keys.c.expires_at <= _NOW)
-    return and_(table.c.expires_at > _NOW, ~key_expired)
+    used_password = sessions.c.used_password if table is sessions else false()
+    return and_(table.c.expires_at > _NOW, used_password | ~key_expired)
 
 
 _OPEN: Final = (
@@ -136,13 +156,13 @@ async def create_link(
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
-async def find_link_workspace(conn: Connection, token: str, pepper: bytes) -> UUID:
-    """Return a sign-in link's workspace without waiting for any lock, or raise `sign_in.invalid`."""
-    statement = select(sign_in_links.c.workspace_id).filter_by(digest=hash_secret(token, pepper))
-    workspace_id: UUID | None = await query.fetch_value(conn, statement)
-    if workspace_id is None:
-        raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
-    return workspace_id
+async def find_link_member(conn: Connection, token: str, pepper: bytes) -> MemberRow:
+    """Return a sign-in link's member without waiting for any lock, or raise `sign_in.invalid`."""
+    statement = select(*query.columns(members, MemberRow)).join_from(sign_in_links, members)
+    matches = and_(sign_in_links.c.digest == hash_secret(token, pepper), _is_unexpired(sign_in_links))
+    if member := await query.fetch_optional(conn, statement.where(matches), MemberRow):
+        return member
+    raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
 
 
 async def redeem_link(conn: Connection, workspace_id: UUID, token: str, pepper: bytes) -> SignIn:
@@ -161,14 +181,14 @@ async def redeem_link(conn: Connection, workspace_id: UUID, token: str, pepper: 
     raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
 
 
-async def open_session(conn: Connection, sign_in: SignIn, lifetime: timedelta, pepper: bytes) -> str:
+async def open_session(
+    conn: Connection, sign_in: SignIn, lifetime: timedelta, pepper: bytes, *, used_password: bool = False
+) -> str:
     """Start a session for an authenticated member, audit the sign-in and return the session's token."""
-    member = Principal(
-        sign_in.member_id, sign_in.workspace_id, "", frozenset(), None, "member", tuple(sign_in.issuers)
-    )
+    member = sign_in.principal
     await record_sign_in(conn, member, sign_in.max_scopes)
     await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
-    return await _issue_token(conn, sessions, sign_in, lifetime, pepper)
+    return await _issue_token(conn, sessions, sign_in, lifetime, pepper, used_password=used_password)
 
 
 async def find_session(
@@ -219,7 +239,8 @@ async def end_session(
 ) -> SessionRow:
     """End a member's session and return it. Raises `session.not_found` or `scope.not_grantable`."""
     row = await get_session(conn, workspace_id, session_id)
-    caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).scopes)
+    if row.member_id != caller.id:
+        caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).scopes)
     await MEMBER_QUOTA.lock(conn, workspace_id)
     if await query.execute(conn, delete(sessions).filter_by(workspace_id=workspace_id, id=session_id)):
         subject = names.member_subject(row.member_id)
@@ -241,7 +262,7 @@ async def record_member_action(
 
 
 async def _issue_token(
-    conn: Connection, table: Table, sign_in: SignIn, lifetime: timedelta, pepper: bytes
+    conn: Connection, table: Table, sign_in: SignIn, lifetime: timedelta, pepper: bytes, **columns: object
 ) -> str:
     """Create a session or sign-in token for a member, store its hash in `table`, and return the token.
 
@@ -251,5 +272,5 @@ async def _issue_token(
     await query.execute(conn, own.where(table.c.expires_at < _NOW))
     token = secrets.token_urlsafe(32)
     values = asdict(sign_in) | {"digest": hash_secret(token, pepper), "expires_at": _NOW + lifetime}
-    await query.execute(conn, insert(table).values(values))
+    await query.execute(conn, insert(table).values(values | columns))
     return token

@@ -14,7 +14,7 @@ from api.dependencies import PageQuery
 from api.members import routes as rest
 from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup, ShortName
 from api.schemas import ReasonRequest
-from runlane.workspaces import api_keys, members, sessions
+from runlane.workspaces import api_keys, members, passwords, sessions
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.issuers import MEMBER_QUOTA
 from runlane.workspaces.members import MemberDetails, PermissionGroupRow
@@ -27,7 +27,8 @@ SESSION_COLUMNS: Final = (
 )
 _TABS: Final = (Link("Members", "/members"), Link("Sessions", "/members/sessions"))
 _DEMOTION: Final = (
-    "An administrator who loses scopes also loses the links and the broader API keys that they issued."
+    "An administrator who loses scopes also loses the links and the broader API keys that they issued, "
+    "and passwords that were set with those links stop working."
 )
 
 
@@ -113,7 +114,10 @@ async def create_link(context: Context, member_id: UUID) -> Form:
         link = await rest.create_sign_in_link(context.access, context.resources, member_id, body)
         return _show_link("Sign-in link created", link)
 
-    return Form(f"Anyone with the link can sign in as {member.name}, once and within an hour.", submit)
+    return Form(
+        f"Anyone with the link can sign in as {member.name} and set their password, once and within an hour.",
+        submit,
+    )
 
 
 @action("/members/{member_id:uuid}/remove", Scope.WORKSPACE_ADMIN, "Remove", "danger")
@@ -122,6 +126,8 @@ async def remove_member(context: Context, member_id: UUID) -> Form:
     text = f"Remove {member.name}? Their sessions end, as do the invitations and sessions that they issued."
     if member_id in context.session.issuers:
         text += " That includes your session. You will need a new sign-in link."
+    if affected := await passwords.list_issued(context.access.conn, context.access.workspace_id, member_id):
+        text += f" These members set a password with their links and need a new link: {', '.join(affected)}."
     keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
     if issued := ", ".join(f"“{key.name}”" for key in keys if member.name in key.issued_by):
         text += f" These API keys and their scan workers are revoked: {issued}."
@@ -181,5 +187,5 @@ async def _group_field(context: Context, default: str | None) -> Field:
 
 
 def _show_link(title: str, link: MemberLink) -> View:
-    notice = Notice(f"Copy this link now and send it to {link.name}. Runlane sends no email.", "warn")
+    notice = Notice(f"Copy this link now and send it to {link.name}. It is not emailed.", "warn")
     return View(title, [notice, Text("Link", link.url), Notice(Link("Back to members", "/members"))])

@@ -239,7 +239,10 @@ def sign_in(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Print a one-time link that signs a member in to the web console."""
+    """Print a one-time link that signs a member in to the web console.
+
+    The link also lets them set a new password, which removes a lost second factor.
+    """
     settings = _load_settings()
     if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
         settings = settings.model_copy(update={"api_url": profile.api_url})

@@ -77,6 +77,7 @@ sessions = table(
     created_at(),
     required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("active_at", Timestamp, default=NOW),  # The last request, not counting live updates.
+    required("used_password", sa.Boolean, default="false"),
     required("expires_at", Timestamp),
     nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
@@ -97,6 +98,25 @@ sign_in_links = table(
     unique("digest"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
     index("sign_in_links_by_member", "workspace_id, member_id"),
+)
+
+# A member's password and optional second factor. The API role cannot read the hash or ciphertext.
+passwords = table(
+    "passwords",
+    uuid_pk(),
+    workspace_id(),
+    required("member_id", sa.Uuid),
+    required("hash", sa.Text),
+    required("issuers", ARRAY(sa.Uuid), default="'{}'"),  # With max_scopes, from the link that set it.
+    nullable("max_scopes", ARRAY(sa.Text)),
+    required("failures", sa.Integer, default="0"),  # Consecutive failed attempts.
+    nullable("blocked_until", Timestamp),
+    nullable("key_id", sa.Text),  # With nonce and ciphertext, the encrypted TOTP key.
+    nullable("nonce", sa.LargeBinary),
+    nullable("ciphertext", sa.LargeBinary),
+    required("totp_step", sa.BigInteger, default="0"),  # Of the last accepted code, to prevent its reuse.
+    unique("workspace_id", "member_id"),
+    tenant_fk("member_id", "members", ondelete="CASCADE"),
 )
 
 # An API key of a workspace or of the platform.

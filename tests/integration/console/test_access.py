@@ -42,6 +42,10 @@ def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> 
         "/",
         "/live",
         "/account",
+        "/account/password",
+        "/account/totp/add",
+        "/account/totp/remove",
+        "/account/sessions/{own_session_id:uuid}/end",
         "/account/theme",
         "/account/sign-out",
     }

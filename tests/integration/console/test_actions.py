@@ -12,6 +12,7 @@ from tests.support.console.client import (
     MEMBER,
     ConsoleClient,
     form_values,
+    new_password,
     select,
     signed_in,
     text_of,
@@ -112,11 +113,15 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/keys/new", {"name": "reader", "scopes": "runs:read"}, "rl_"),
     ("/keys/{key_id}/rotate", {}, "rl_"),
     ("/keys/{key_id}/revoke", {}, "not in 24 h"),
+    ("/account/sessions/{own_session_id}/end", {}, "Session ended"),
+    ("/account/password", new_password(), "Password Set"),
     ("/account/theme", {"theme": "dark"}, "Account"),
-    ("/account/sign-out", {}, "Sign-in link"),
+    ("/account/sign-out", {}, "Email or user name"),
 ]
 """In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
 DOWNLOADS: Final = {"/audit/export", "/report"}
+NEED_CODES: Final = {"/account/totp/add", "/account/totp/remove"}
+"""Covered by `test_passwords.py`."""
 
 
 @pytest.mark.slow
@@ -145,7 +150,9 @@ async def test_every_action_takes_effect_as_the_member(
     )
     assert [tuple(row) for row in actors] == [("member", MEMBER)]
     covered = [find_route(fill_path(path, ids)) for path, _, _ in STEPS]
-    assert {route.path for route in load_routes() if route.is_action and route not in covered} == DOWNLOADS
+    assert {
+        route.path for route in load_routes() if route.is_action and route not in covered
+    } == DOWNLOADS | NEED_CODES
 
 
 async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(

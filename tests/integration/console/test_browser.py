@@ -12,7 +12,7 @@ from playwright.async_api import Browser, Locator, Page, expect
 from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.console import browser
 from tests.support.console.browser import press
-from tests.support.console.client import create_link
+from tests.support.console.client import MEMBER, PASSWORD, create_link
 from tests.support.console.pages import CONTENT
 from tests.support.console.seed import HOSTILE, STEPS, FakeScanner, fill_path, run_lanes, seed_workspace
 from tests.support.link import Link
@@ -60,7 +60,9 @@ async def tab(chromium: Browser, api: ApiHarness, caller: Caller) -> AsyncIterat
         origin = f"http://127.0.0.1:{link.port}"
         # Without the fallback poll, only the event stream can update a page.
         await page.add_init_script("window.setInterval = () => 0")
-        await browser.sign_in(page, await create_link(api, caller.workspace_id, origin=origin))
+        await browser.sign_in(
+            page, await create_link(api, caller.workspace_id, origin=origin), sets_password=True
+        )
         yield Tab(page, origin, link)
 
 
@@ -187,7 +189,8 @@ async def test_ended_session_clears_the_page_and_keeps_an_open_form(
     await api.pool.execute("UPDATE sessions SET active_at = now() - interval '61 minutes'")
     await expect(page.locator("#content")).to_be_empty()
     await tab.find("Add targets", "dialog").click()
-    await page.get_by_label("Sign-in link").fill(await create_link(api, caller.workspace_id))
+    await page.get_by_label("Email or user name").fill(MEMBER)
+    await page.get_by_label("Password").fill(PASSWORD)
     await tab.find("Sign in").click()
     await expect(page.locator("#field-text")).to_have_value("kept.test")
 

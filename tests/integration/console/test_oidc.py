@@ -20,14 +20,18 @@ from pydantic import SecretStr, ValidationError
 
 from runlane.db.connection import Pool
 from runlane.settings import Settings
+from runlane.workspaces.passwords import hash_new_password
 from tests.support.api_harness import ApiHarness, Caller, open_api
 from tests.support.console.client import (
     MEMBER,
     ORIGIN,
+    PASSWORD,
     ConsoleClient,
     anonymous,
     create_link,
+    new_password,
     select,
+    signed_in,
     text_of,
 )
 from tests.support.paths import ROOT
@@ -228,3 +232,15 @@ async def test_provider_failures_are_explained(api: ApiHarness, provider: Provid
 def test_unsafe_or_incomplete_settings_are_rejected(issuer: str, client: str) -> None:
     with pytest.raises(ValidationError, match="oidc"):
         Settings.model_validate({"oidc_issuer": issuer, "oidc_client_id": client})
+
+
+async def test_password_cannot_bypass_the_provider(api: ApiHarness, caller: Caller) -> None:
+    async with signed_in(api, caller.workspace_id) as member, anonymous(api) as visitor:
+        assert (await member.submit("/account/password", new_password())).status_code == 409
+        await api.pool.execute(
+            "INSERT INTO passwords (workspace_id, member_id, hash) SELECT workspace_id, id, $1 FROM members",
+            await hash_new_password(PASSWORD, PASSWORD, MEMBER),
+        )
+        assert (
+            await visitor.submit("/sign-in", {"name": MEMBER, "secret_password": PASSWORD})
+        ).status_code == 401

@@ -38,8 +38,9 @@ async def test_sign_in_needs_a_csrf_token_and_an_unexpired_link(api: ApiHarness,
     link = await create_link(api, caller.workspace_id)
     async with anonymous(api) as client:
         assert (await client.submit(link, {"_csrf": "ü"})).status_code == 403
+        form = await client.open(link)
         await api.pool.execute("UPDATE sign_in_links SET expires_at = now()")
-        assert (await client.submit(link)).status_code == 401
+        assert (await client.submit(form)).status_code == 401
 
 
 async def test_cookie_is_secure_and_plain_http_is_refused(api: ApiHarness, caller: Caller) -> None:

@@ -10,6 +10,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.async_api import Browser, ConsoleMessage, Locator, Page, async_playwright, expect
 
+from tests.support.console.client import PASSWORD
 from tests.support.waiting import WAIT_S
 
 Theme = Literal["light", "dark", "forced"]
@@ -62,8 +63,11 @@ async def open_tab(browser: Browser, *, has_scripts: bool = True) -> AsyncIterat
     assert not problems, problems
 
 
-async def sign_in(page: Page, link: str) -> None:
+async def sign_in(page: Page, link: str, *, sets_password: bool = False) -> None:
     await page.goto(link)
+    if sets_password:
+        await page.get_by_label("New password").fill(PASSWORD)
+        await page.get_by_label("Repeat the password").fill(PASSWORD)
     await press(page.get_by_role("button", name="Sign in"))
     await expect(page.locator("h1")).to_have_text("Overview")
 

@@ -14,6 +14,11 @@ from tests.support.api_harness import ApiHarness
 
 ORIGIN: Final = "http://localhost"
 MEMBER: Final = "ana@acme.test"
+PASSWORD: Final = "violet kettle on a hill"
+
+
+def new_password(password: str = PASSWORD) -> dict[str, str]:
+    return {"secret_new": password, "secret_repeated": password}
 
 
 def select(response: httpx2.Response, selector: str) -> list[LexborNode]:

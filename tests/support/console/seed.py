@@ -72,6 +72,7 @@ _LOOKUPS: Final = {
     "notification_id": "notifications WHERE recipient LIKE 'member/%'",
     "member_id": "members WHERE invitation_expires_at IS NOT NULL",
     "session_id": "sessions WHERE member_id IN (SELECT id FROM members WHERE subject LIKE 'bo@%')",
+    "own_session_id": "sessions WHERE member_id IN (SELECT id FROM members WHERE subject LIKE 'ana@%')",
     "permission_group_id": "permission_groups WHERE name LIKE 'triage%'",
 }
 
@@ -96,10 +97,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         return str(response.json().get("id") or response.json().get("run_id"))
 
     async with pool.acquire() as conn, conn.transaction():
-        await members.save_member(conn, workspace_id, MEMBER, members.OPERATORS)
+        member = await members.save_member(conn, workspace_id, MEMBER, members.OPERATORS)
         for lane in ("audit", "integrations", "notifications", "projection"):
             await checkpoints.ensure(conn, lane, from_oldest=True)
     await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
+    await insert_session(pool, str(member.id))
     await insert_session(pool, await post("/members", email="bo@acme.test", group="analysts"))
     await caller.http.put(
         "/v1/permission-groups",

@@ -25,7 +25,7 @@ from runlane.integrations.transports.transport import (
 )
 from runlane.messages.model import Message
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, reply, sender
-from tests.support.bus.trackers import CONFIGS, TRACKERS, FakeGithub, FakeTracker
+from tests.support.bus.trackers import CONFIGS, KINDS, TRACKERS, FakeGithub, FakeTracker
 
 FINDING = UUID("0192d3a0-0000-7000-8000-00000000000f")
 AT = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
