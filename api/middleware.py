@@ -14,7 +14,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from api.cookies import is_https
+from api.cookies import is_https, load_session
 from api.resources import Resources
 from runlane.core import names
 from runlane.core.errors import Refused, TooLarge
@@ -31,6 +31,10 @@ _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
     "/v1/knowledge/uploads": MAX_DOCUMENT_BYTES,
 }
+_CONSOLE_UPLOAD_LIMITS: Final = {
+    f"{names.CONSOLE_PATH}/runs/import": names.MAX_IMPORT_BYTES,
+    f"{names.CONSOLE_PATH}/advisories/sources/upload": MAX_DOCUMENT_BYTES,
+}
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 log = structlog.get_logger(__name__)
@@ -38,6 +42,14 @@ log = structlog.get_logger(__name__)
 
 def get_request_id(scope: Scope) -> str:
     return str(scope.get("state", {}).get("request_id", ""))
+
+
+def is_console_upload(scope: Scope) -> bool:
+    return (
+        scope["path"] in _CONSOLE_UPLOAD_LIMITS
+        and scope["method"] == "POST"
+        and Headers(scope=scope).get("content-type", "").startswith("multipart/form-data")
+    )
 
 
 class RequestIdMiddleware:
@@ -90,7 +102,8 @@ class RequestLimitMiddleware:
     """Middleware that receives the body within its limits, and cancels a request whose client has left.
 
     It raises `TooLarge` as soon as a body exceeds `limit_bytes`. Uploads and large bodies wait for their
-    workspace's share of the process. The body of an import is in the file `request.state.body_path`.
+    workspace's share of the process. The body of an import or console upload is in the file
+    `request.state.body_path`.
     """
 
     def __init__(self, app: ASGIApp, *, limit_bytes: int) -> None:
@@ -103,8 +116,11 @@ class RequestLimitMiddleware:
             return
         resources: Resources = scope["app"].state.resources
         caller, path = scope["state"].get("caller"), scope["path"]
+        # Only a signed-in member gets the size limit and the slot of an upload.
+        session = await load_session(Request(scope)) if is_console_upload(scope) else None
+        caller, upload_limits = (session, _CONSOLE_UPLOAD_LIMITS) if session else (caller, _UPLOAD_LIMITS)
         workspace_id = caller.workspace_id if caller else None
-        limit_bytes = _UPLOAD_LIMITS.get(path, self._limit_bytes)
+        limit_bytes = upload_limits.get(path, self._limit_bytes)
         length = Headers(scope=scope).get("content-length", "")
         if length.isascii() and length.isdigit():
             _check_size(int(length[:20]), limit_bytes)
@@ -112,9 +128,9 @@ class RequestLimitMiddleware:
             # Any number of requests can be arriving or waiting for a slot, so large bodies wait on disk.
             buffer = stack.enter_context(SpooledTemporaryFile(LARGE_BODY_BYTES))  # noqa: SIM115
             sink: IO[bytes] = buffer
-            if path in _UPLOAD_LIMITS:
+            if path in upload_limits:
                 await stack.enter_async_context(resources.uploads.acquire(workspace_id))
-            if path == names.IMPORTS_PATH:
+            if session or path == names.IMPORTS_PATH:
                 sink = stack.enter_context(NamedTemporaryFile(prefix="runlane-import-"))  # noqa: SIM115
                 scope["state"]["body_path"] = Path(sink.name)
             if not await _read_body(receive, sink, limit_bytes):

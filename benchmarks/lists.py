@@ -60,7 +60,7 @@ LISTS: Final = {
     "/inventory/services?port=443": "-created_at",
     "/inventory/urls": "-created_at",
     "/screenshots": "-created_at",
-    "/wiki": "-subject",
+    "/advisories": "-subject",
     "/targets": "-created_at",
     "/targets?sort=value": "value",
     "/work-items": "-created_at",

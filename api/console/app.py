@@ -5,6 +5,7 @@ from functools import partial
 from http import HTTPStatus
 from importlib import import_module
 from pkgutil import iter_modules
+from typing import Final
 
 import structlog
 from fastapi import Request, Response
@@ -14,11 +15,11 @@ from starlette.routing import Route, Router
 from starlette.types import ASGIApp
 
 from api import cookies
-from api.console import forms, pages, security
-from api.console.components import View
+from api.console import export, forms, pages, security
+from api.console.components import Link, View
 from api.console.forms import Done, Form
 from api.console.rendering import get_path, read_values, redirect, render, serve_static
-from api.console.routing import ROUTES, ConsoleRoute, Context, find_parent
+from api.console.routing import ROUTES, ConsoleRoute, Context, Deferred, find_parent
 from api.console.sign_in import ask_to_sign_in, finish_oidc, sign_in, start_oidc
 from api.dependencies import Access, get_resources
 from api.middleware import SecurityHeadersMiddleware, get_request_id
@@ -30,6 +31,15 @@ from runlane.core.errors import Forbidden, Invalid, Refused
 from runlane.events import scrub_text
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
+
+_REMEDIES: Final = {
+    "target.address_refused": Link("An operator can allow private ranges on the Scope page.", "/scope"),
+}
+"""By error code, the page on which the cause can be removed."""
+
+
+class _Validated(Exception):
+    """Rolls back a valid form that was submitted only for validation."""
 
 
 def load_routes() -> list[ConsoleRoute]:
@@ -84,6 +94,8 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
     except Forbidden as error:
         await _audit_refusal(route, context, error)
         return await _show_error(request, error)
+    if export.PARAMETER in context.values and not route.is_action:
+        return await export.export_table(route, context)
     result = await route.handler(context, **request.path_params)
     if isinstance(result, Form):
         result = await (_submit if request.method == "POST" else _show_form)(route, context, result)
@@ -91,12 +103,16 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
         context.query(RequestModel)
     if isinstance(result, View):
         return await _show(
-            context, "page.html", view=result, is_live=result.is_live and request.method == "GET"
+            context,
+            "page.html",
+            view=result,
+            values=context.values,
+            is_live=result.is_live and request.method == "GET",
         )
     return result
 
 
-async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response | View:
+async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response | View | Deferred:
     request, values = context.request, context.values
     try:
         security.require_csrf_token(request, _value(context, "_csrf"))
@@ -105,17 +121,41 @@ async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response
         if form.needs_typed_count and _value(context, "_typed").replace(",", "").strip() != shown:
             raise forms.invalid_fields({"_typed": f"Type {form.count} to confirm."})
         body = forms.parse(form.model, {field.name: values.get(field.name, ()) for field in form.fields})
+        if form.is_upload:
+            return partial(_submit_upload, route, context, form, body)
         async with context.access.conn.transaction():  # A savepoint, so that a rejected form changes nothing.
             result = await form.submit(body)
+            if form.can_validate and _value(context, "_validate"):
+                raise _Validated  # noqa: TRY301
+    except _Validated:
+        return await _show_form(route, context, form)
     except Refused as error:
         await _audit_refusal(route, context, error)
         return await _show_form(route, context, form, error)
     if isinstance(result, Response | View):
         return result
+    return _finish(context, form, result)
+
+
+async def _submit_upload(route: ConsoleRoute, context: Context, form: Form, body: object) -> Response:
+    """Submit a form without holding a database connection, because parsing its file can take seconds."""
+    refusal: Refused = forms.invalid_fields({"file": "Choose a file."})
+    if getattr(context.request.state, "has_file", False):
+        try:
+            return _finish(context, form, await form.submit(body))
+        except Refused as error:
+            refusal = error
+    async with context.resources.transaction(context.access.workspace_id) as conn:
+        context.access = replace(context.access, conn=conn)
+        await _audit_refusal(route, context, refusal)
+        return await _show_form(route, context, form, refusal)
+
+
+def _finish(context: Context, form: Form, result: object) -> Response:
     done = result if isinstance(result, Done) else Done(form.message)
     response = redirect(done.path or _return_path(context))
     response.background = context.background
-    cookies.set_cookie(request, response, "flash", done.message[:300], max_age_s=60)
+    cookies.set_cookie(context.request, response, "flash", done.message[:300], max_age_s=60)
     return response
 
 
@@ -140,6 +180,8 @@ async def _show_form(
         values={**context.values, "_typed": []},
         error=scrub_text(error.detail) if error else "",
         errors={name: scrub_text(message) for name, message in errors.items()},
+        remedy=error and _REMEDIES.get(error.code),
+        is_valid=request.method == "POST" and not error,
         back=_return_path(context),
         csrf=security.csrf_token(request, cookies.get_cookie(request, cookies.SESSION_COOKIE)),
     )

@@ -18,13 +18,34 @@ from pydantic import BaseModel
 Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
-    "busy": "running in_progress redrive_requested unread open new affected",
-    "good": "completed done online ok active resolved delivered redriven ran passed agreed",
-    "warn": "paused draining lagging timed_out lost missed blocking retry stale returned confirmed disputed",
-    "bad": "failed failing down fatal tool_failed merge_failed offline blocked",
-    "off": "expired cancelled skipped revoked disabled false_positive gone closed deleted",
+    "busy": "running in_progress redrive_requested unread new processing",
+    "good": "completed done online ok active resolved delivered redriven ran passed agreed valid ingested",
+    "warn": "paused draining lagging timed_out lost missed blocking retry stale "
+    "returned disputed open expiring",
+    "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue",
+    "off": "expired cancelled skipped revoked disabled false_positive gone closed deleted excluded",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
+_SYMBOLS = {
+    "idle": "○",
+    "busy": "◐",
+    "good": "✓",
+    "warn": "!",
+    "bad": "✕",
+    "off": "–",
+    "open": "●",
+    "confirmed": "◆",
+    "affected": "▲",
+    "disputed": "?",
+    "overdue": "!",
+    "new": "+",
+    "unread": "★",
+    "excluded": "⊘",
+    "false_positive": "≠",
+}
+"""A status has its own symbol, or else that of its tone."""
+
+SEVERITIES = ("critical", "high", "medium", "low", "info")
 
 
 @dataclass(frozen=True)
@@ -53,12 +74,45 @@ class Status:
     def tone(self) -> Tone:
         return _TONES.get(self.value, "idle")
 
+    @property
+    def symbol(self) -> str:
+        return _SYMBOLS.get(self.value) or _SYMBOLS[self.tone]
+
 
 @dataclass(frozen=True)
 class Severity:
     """A table cell that shows a severity from `info` to `critical`."""
 
     value: str
+
+
+@dataclass(frozen=True)
+class SeverityCounts:
+    """A table cell with the number of findings of each severity. Each links to `path` with that severity."""
+
+    counts: Mapping[str, int]
+    path: str
+    limit: int | None = None
+    """The number at which counting stopped."""
+
+    def format(self, severity: str) -> str:
+        count = self.counts.get(severity, 0)
+        return f"{count:,}{'+' if count == self.limit else ''}"
+
+
+@dataclass(frozen=True)
+class Chips:
+    """A table cell with short labels, such as tags or ports."""
+
+    items: Sequence[object]
+
+
+@dataclass(frozen=True)
+class Lines:
+    """A table cell with a smaller second line."""
+
+    main: object
+    note: object
 
 
 @dataclass(frozen=True)
@@ -109,7 +163,13 @@ class Table(Block):
     """The text to show without rows. A table that has neither is omitted."""
     more: Link | None = None
     key: str = "id"
+    note: str = ""
+    buttons: Sequence[str] = ()
+    """The URLs of the actions beside the title."""
     bulk: Sequence[str] = ()
+    bulk_all: Sequence[str] = ()
+    """The URLs of actions on all rows that match the filters, including those on other pages."""
+    has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
 
@@ -124,6 +184,13 @@ class Filters(Block):
     model: type[BaseModel]
     names: Sequence[str]
     labels: Mapping[str, str] = field(default_factory=dict)
+    _: KW_ONLY
+    choices: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """For each filter whose values the model does not list: labels by value."""
+    counts: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """For each filter with counts: the number of rows by value."""
+    is_partial: bool = False
+    """Whether only some rows were counted."""
 
 
 @dataclass(frozen=True)

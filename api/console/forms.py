@@ -1,7 +1,8 @@
 """The console's forms and filters, whose fields and validation come from the REST API's pydantic models."""
 
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cache
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
@@ -10,9 +11,10 @@ from uuid import UUID
 import pydantic
 from pydantic import BaseModel, ValidationError
 
-from api.console.components import Block
+from api.console.components import Block, Filters
 from api.console.formatting import humanize, plural
-from api.schemas import ReasonRequest
+from api.etags import etag
+from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
 
@@ -24,7 +26,12 @@ MAX_UNTYPED_COUNT: Final = 1_000
 """An action on more rows than this is confirmed by typing their number."""
 
 _NAIVE_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+")
-_INPUT_TYPES: Final = {"boolean": "checkbox", "integer": "number", "date-time": "datetime-local"}
+_INPUT_TYPES: Final = {
+    "boolean": "checkbox",
+    "integer": "number",
+    "date-time": "datetime-local",
+    "time": "time",
+}
 
 
 @dataclass(frozen=True)
@@ -40,7 +47,7 @@ class Field:
     help: str | None = None
     _: KW_ONLY
     kind: str = ""
-    """`select`, `checks`, `textarea` or the type of an `<input>`."""
+    """`select`, `checks`, `textarea`, `code` or the type of an `<input>`."""
     choices: Mapping[str, str] | None = None
     """Labels by value."""
     default: object = None
@@ -83,6 +90,15 @@ class Form:
     count: int = 0
     """The number of rows that a destructive action affects."""
     preview: Block | None = None
+    button: str = ""
+    """The text of the submit button, if it is not the action's label."""
+    can_validate: bool = False
+    """Whether to offer a button that calls `submit` and rolls its changes back."""
+
+    @property
+    def is_upload(self) -> bool:
+        """Whether the form has a file. Its `submit` runs after the request's transaction has ended."""
+        return any(field.kind == "file" for field in self.fields)
 
     @property
     def needs_typed_count(self) -> bool:
@@ -120,6 +136,25 @@ def describe(model: type[BaseModel], field: Field) -> Field:
         default=schema.get("default") if field.default is None else field.default,
         is_required=field.is_required or model.model_fields[field.name].is_required(),
     )
+
+
+def describe_filter(filters: Filters, name: str, selected: Sequence[str]) -> Field:
+    """Return the control of a filter. Its choices show their counts and include the `selected` values."""
+    field = Field(name, filters.labels.get(name, ""), choices=filters.choices.get(name))
+    counts = filters.counts.get(name)
+    choices = dict(describe(filters.model, field).choices or {value: value for value in counts or ()})
+    if choices:
+        is_list = _properties(filters.model)[name].get("type") == "array"
+        for value in filter(None, ",".join(selected).split(",") if is_list else selected):
+            choices.setdefault(value, value)
+    if counts is not None:
+        more = "+" if filters.is_partial else ""
+        choices |= {
+            value: f"{label} ({counts[value]:,}{more})"
+            for value, label in choices.items()
+            if counts.get(value)
+        }
+    return describe(filters.model, replace(field, choices=choices))
 
 
 def parse(model: type[ModelT], values: Values) -> ModelT:
@@ -169,6 +204,18 @@ def invalid_fields(messages: dict[str, str]) -> Invalid:
     return Invalid("Some values are invalid.", code="request.invalid", fields=messages)
 
 
+@contextmanager
+def blame(name: str) -> Iterator[None]:
+    """Show an `Invalid` error of the block beside the field `name`."""
+    try:
+        yield
+    except Invalid as error:
+        details = [f"{path}: {text}" for path, text in error.fields.items() if text != error.detail]
+        raise Invalid(
+            error.detail, code=error.code, fields={name: "\n".join(details) or error.detail}
+        ) from error
+
+
 def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[str, str]:
     """Return validation errors keyed by form field name, so that each can be shown next to its field.
 
@@ -181,6 +228,16 @@ def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[st
         ): message
         for path, message in errors.items()
     }
+
+
+class Versioned(RequestModel):
+    """The version that an edit form showed, so that saving cannot overwrite someone else's change."""
+
+    version: int
+
+    @property
+    def etag(self) -> str:
+        return etag(self.version)
 
 
 class Selection(ReasonRequest):

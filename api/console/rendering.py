@@ -12,7 +12,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api import cookies
 from api.console import formatting, forms
-from api.console.routing import NAVIGATION, ConsoleRoute, find_route
+from api.console.components import SEVERITIES
+from api.console.routing import NAVIGATION, ConsoleRoute, find_menu_entry, find_route
+from api.console.uploads import read_upload
+from api.middleware import is_console_upload
 from runlane.core.errors import NotFound, Refused
 from runlane.core.names import CONSOLE_PATH
 from runlane.workspaces.sessions import Session
@@ -43,9 +46,9 @@ _templates.filters.update(
 )
 _templates.globals.update(
     root=CONSOLE_PATH,
-    navigation=NAVIGATION,
     static_version=hashlib.sha256(b"".join(_STATIC.values())).hexdigest()[:12],
-    describe=lambda model, name, label: forms.describe(model, forms.Field(name, label)),
+    describe_filter=forms.describe_filter,
+    severities=SEVERITIES,
 )
 
 
@@ -56,6 +59,8 @@ def get_path(request: Request) -> str:
 
 async def read_values(request: Request) -> dict[str, list[str]]:
     """Return the non-empty fields of a POST, or else the query parameters."""
+    if is_console_upload(request.scope):
+        return await read_upload(request) if hasattr(request.state, "body_path") else {}
     encoded = await request.body() if request.method == "POST" else request.scope["query_string"]
     try:
         return parse_qs(encoded.decode(), max_num_fields=MAX_FIELDS)
@@ -83,7 +88,8 @@ def render(request: Request, template: str, status: int = 200, **variables: obje
         session=session,
         path=path,
         query=query,
-        is_menu_link=any(f"{path}?{request.url.query}" in links for links in NAVIGATION.values()),
+        menu={name: list(filter(allowed, paths)) for name, paths in NAVIGATION.items()},
+        menu_entry=find_menu_entry(path),
         allowed=allowed,
         here=lambda changes: formatting.with_query(path, **query | changes),
         theme=cookies.get_cookie(request, "theme"),

@@ -14,6 +14,7 @@ from api.console.components import View
 from api.console.forms import Form, ModelT, Values, parse
 from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
+from runlane.db.pagination import MAX_LIMIT
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.sessions import Session
 
@@ -24,12 +25,18 @@ _PageT = TypeVar("_PageT", bound=Callable[..., Awaitable[View | Response | Defer
 _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
-    "": ("/", "/notifications"),
-    "Results": ("/findings?status=open,confirmed", "/exposures", "/inventory", "/screenshots", "/wiki"),
-    "Scanning": ("/targets", "/runs", "/jobs", "/schedules"),
-    "Operations": ("/workers", "/backlog", "/work-items", "/lanes", "/dead-letters"),
-    "Settings": ("/integrations", "/members", "/keys", "/audit"),
+    "Overview": ("/",),
+    "Findings": ("/findings",),
+    "Inventory": ("/inventory", "/inventory/services", "/inventory/urls", "/screenshots"),
+    "Advisories": ("/advisories",),
+    "Targets": ("/targets",),
+    "Scans": ("/runs", "/schedules"),
+    "Scope": ("/scope",),
+    "Notifications": ("/notifications",),
+    "Settings": ("/integrations", "/members", "/members/sessions", "/keys", "/audit"),
+    "System": ("/workers", "/jobs", "/backlog", "/work-items", "/lanes", "/dead-letters"),
 }
+"""The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
 
 
 @dataclass(slots=True)
@@ -46,6 +53,7 @@ class Context:
     """The query parameters of a GET, or the fields of a POST."""
     background: BackgroundTasks = field(default_factory=BackgroundTasks)
     is_query_parsed: bool = False
+    is_export: bool = False
 
     @property
     def resources(self) -> Resources:
@@ -60,7 +68,8 @@ class Context:
         The console rejects a request that has query parameters unless the page's handler calls this method.
         """
         self.is_query_parsed = True
-        return parse(model, self.values)
+        is_paged = self.is_export and "limit" in model.model_fields
+        return parse(model, {**self.values, "limit": [str(MAX_LIMIT)]} if is_paged else self.values)
 
     @asynccontextmanager
     async def platform(self) -> AsyncIterator[PlatformAccess]:
@@ -132,6 +141,12 @@ def find_route(url: str) -> ConsoleRoute | None:
     path = url.partition("?")[0]
     candidates = _ROUTES_BY_SECTION.get(_get_section(path), ())
     return next((route for route in candidates if route.pattern.fullmatch(path)), None)
+
+
+def find_menu_entry(path: str) -> str | None:
+    """Return the name of the menu entry under which a page belongs."""
+    entries = (name for name, paths in NAVIGATION.items() if _get_section(path) in map(_get_section, paths))
+    return next(entries, None)
 
 
 def find_parent(path: str) -> str:

@@ -19,7 +19,7 @@ from runlane.db import commands, locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, workspaces
-from runlane.events import EVENT_CATALOG, envelope
+from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceDeleted, WorkspaceUpdated
 from runlane.workspaces.api_keys import revoke_keys
 from runlane.workspaces.issuers import MEMBER_QUOTA, revoke_workers
@@ -135,7 +135,9 @@ async def delete_workspace(conn: Connection, workspace_id: UUID, audit: AuditCon
     return row
 
 
-async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:
+async def disallow_networks(
+    conn: Connection, workspace_id: UUID, networks: Sequence[str], actor: Actor | None = None
+) -> None:
     """Remove CIDRs from those that a workspace may scan. Jobs that are already running are not affected.
 
     Raises:
@@ -146,14 +148,16 @@ async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequ
         if name is None:
             detail = f"{cidr} is not one of the allowed networks. See `runlane workspace list`."
             raise Invalid(detail, code="workspace.network")
-        await _emit_updated(conn, workspace_id, name, ["allowed_networks"])
+        await _emit_updated(conn, workspace_id, name, ["allowed_networks"], actor)
 
 
-async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:
+async def allow_networks(
+    conn: Connection, workspace_id: UUID, networks: Sequence[str], actor: Actor | None = None
+) -> None:
     """Add CIDRs to those that a workspace may scan. Idempotent; raises `workspace.network` for a bad CIDR."""
     name = await conn.fetchval(_ALLOW_NETWORKS, workspace_id, [_parse_cidr(network) for network in networks])
     if name is not None:
-        await _emit_updated(conn, workspace_id, name, ["allowed_networks"])
+        await _emit_updated(conn, workspace_id, name, ["allowed_networks"], actor)
 
 
 async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspacePolicy) -> WorkspacePolicy:
@@ -194,13 +198,16 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     return query.to_row(row, WorkspacePolicy)
 
 
-async def _emit_updated(conn: Connection, workspace_id: UUID, name: str, changes: Sequence[str]) -> None:
+async def _emit_updated(
+    conn: Connection, workspace_id: UUID, name: str, changes: Sequence[str], actor: Actor | None = None
+) -> None:
     updated = envelope(
         EVENT_CATALOG.workspace.updated,
         WorkspaceUpdated(workspace_id=workspace_id, name=name, changes=tuple(changes)),
         workspace_id=workspace_id,
         subject=names.workspace_subject(workspace_id),
         ordinal=str(uuid4()),
+        actor=actor,
     )
     await outbox.insert(conn, [updated])
 

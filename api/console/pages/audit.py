@@ -70,7 +70,9 @@ async def list_records(context: Context) -> View:
         Column("Subject", lambda record: subject_link(record.subject)),
         Column("Details", _summarize),
     ]
-    table = Table(found.items, columns, empty="Nothing has been recorded yet.", key="sequence")
+    table = Table(
+        found.items, columns, empty="Nothing has been recorded yet.", key="sequence", has_export=False
+    )
     export = with_query("/audit/export", **{name: context.values.get(name) for name in asdict(query.filters)})
     return View(
         "Audit log",

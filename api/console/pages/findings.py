@@ -83,7 +83,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Tool": finding.tool_id,
         "CVE": [Link(cve, with_query("/findings", cve=cve)) for cve in finding.cve],
         "Wiki": [
-            Link(each.title or each.subject, with_query("/wiki/article", subject=each.subject))
+            Link(each.title or each.subject, with_query("/advisories/article", subject=each.subject))
             for each in finding.advisories
         ],
         "CWE": finding.cwe,

@@ -87,13 +87,13 @@ async def list_assets(context: Context) -> View:
     return _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
 
 
-@page("/inventory/services", Scope.INVENTORY_READ)
+@page("/inventory/services", Scope.INVENTORY_READ, "Services")
 async def list_services(context: Context) -> View:
     found = await rest.list_services(context.access, context.query(InventoryQuery))
     return _list_view(context, Table(found.items, _SERVICE_COLUMNS, empty=_EMPTY), found.next)
 
 
-@page("/inventory/urls", Scope.INVENTORY_READ)
+@page("/inventory/urls", Scope.INVENTORY_READ, "URLs")
 async def list_urls(context: Context) -> View:
     found = await rest.list_urls(context.access, context.query(InventoryQuery))
     columns = [

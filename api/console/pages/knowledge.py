@@ -35,7 +35,7 @@ class ArticleQuery(RequestModel):
 
 
 def _article_path(subject: str, revision: int | None = None) -> str:
-    return with_query("/wiki/article", subject=subject, revision=revision)
+    return with_query("/advisories/article", subject=subject, revision=revision)
 
 
 def _status(exposure: Exposure) -> Status:
@@ -88,7 +88,7 @@ async def list_exposures(context: Context) -> View:
     return View("Exposures", blocks)
 
 
-@page("/wiki", Scope.KNOWLEDGE_READ, "Wiki")
+@page("/advisories", Scope.KNOWLEDGE_READ, "Advisories")
 async def list_articles(context: Context) -> View:
     found = await rest.list_subjects(context.access, context.query(SubjectQuery))
     sources = Column(
@@ -104,10 +104,10 @@ async def list_articles(context: Context) -> View:
         empty="No articles yet. Add advisories with “runlane knowledge add”.",
     )
     filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
-    return View("Wiki", [filters, table, Pager(found.next)])
+    return View("Advisories", [filters, table, Pager(found.next)])
 
 
-@page("/wiki/article", Scope.KNOWLEDGE_READ)
+@page("/advisories/article", Scope.KNOWLEDGE_READ)
 async def show_article(context: Context) -> View:
     query = context.query(ArticleQuery)
     subject = await rest.get_subject(context.access, query.subject)

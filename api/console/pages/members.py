@@ -25,7 +25,6 @@ SESSION_COLUMNS: Final = (
     Column("Signed in", "created_at", "s"),
     Column("Last active", "active_at", "s"),
 )
-_TABS: Final = (Link("Members", "/members"), Link("Sessions", "/members/sessions"))
 _DEMOTION: Final = (
     "An administrator who loses scopes also loses the links and the broader API keys that they issued, "
     "and passwords that were set with those links stop working."
@@ -62,14 +61,14 @@ async def list_members(context: Context) -> View:
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
         Table(groups, group_columns, title="Permission groups", actions=group_actions, wrap=True),
     ]
-    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"], tabs=_TABS)
+    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"])
 
 
-@page("/members/sessions", Scope.WORKSPACE_ADMIN)
+@page("/members/sessions", Scope.WORKSPACE_ADMIN, "Sessions")
 async def list_sessions(context: Context) -> View:
     found = await rest.list_sessions(context.access, context.resources, context.query(PageQuery))
     table = Table(found.items, SESSION_COLUMNS, actions=lambda row: [f"/members/sessions/{row.id}/end"])
-    return View("Sessions", [table, Pager(found.next)], tabs=_TABS)
+    return View("Sessions", [table, Pager(found.next)])
 
 
 @action("/members/sessions/{session_id:uuid}/end", Scope.WORKSPACE_ADMIN, "End", "danger")

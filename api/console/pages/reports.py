@@ -59,7 +59,7 @@ async def show_changes(context: Context, run_id: UUID) -> View:
     ]
     changes, end = (
         [change for change in of_kind if query.change in (None, change.change)],
-        query.after + _PAGE_SIZE,
+        len(of_kind) if context.is_export else query.after + _PAGE_SIZE,
     )
     columns = [
         Column("Change", lambda change: Status(change.change), "s"),

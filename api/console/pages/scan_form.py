@@ -6,14 +6,13 @@ import pydantic
 from fastapi import Response
 
 from api.console.formatting import humanize
-from api.console.forms import Done, Field, Form, invalid_fields, validate
+from api.console.forms import Done, Field, Form, blame, invalid_fields, validate
 from api.console.routing import Context, action
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRun, StartQuery
 from api.schemas import Name, NetworkRef, Printable, RequestModel
-from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.registry.definitions.model import BUILTIN
 from runlane.registry.definitions.service import find_definition
@@ -60,10 +59,8 @@ async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
     access, ids = context.access, set()
     for host in body.hosts:
-        try:
+        with blame("hosts"):
             target = await targets.find_target(access.conn, access.workspace_id, host, body.network)
-        except Invalid as error:
-            raise invalid_fields({"hosts": error.detail}) from error
         if target is None:
             access.principal.require(Scope.TARGETS_WRITE)
             target = await targets.create_target(

@@ -76,6 +76,7 @@ async def add_targets(context: Context) -> Form:
             lines = " ".join(f"Line {error.line}: {error.detail}" for error in result.errors[:10])
             raise Invalid(
                 f"Found {plural(len(result.errors), 'invalid line')}. No targets were added.",
+                code=result.errors[0].code,
                 fields={"text": lines},
             )
         known = f" {result.known:,} already existed." if result.known else ""

@@ -206,7 +206,7 @@ document.addEventListener("submit", (event) => {
     location.search = new URLSearchParams([...new FormData(form)].filter(([, value]) => value));
   } else if (submitter) {
     // Ignore a double click. A download does not leave the page, so the button is enabled again.
-    submitter.disabled = true;
+    setTimeout(() => (submitter.disabled = true)); // Later, or the form would omit the button's value.
     setTimeout(() => (submitter.disabled = false), 5000);
   }
 });
@@ -215,7 +215,7 @@ document.addEventListener("change", ({ target }) => {
   if (target.id === "select-all") findAll("[form=bulk]").forEach((box) => (box.checked = target.checked));
   const menu = target.closest(".filters details");
   if (menu) {
-    const labels = [...menu.querySelectorAll("label:has(:checked)")].map((label) => label.textContent);
+    const labels = [...menu.querySelectorAll("label:has(:checked)")].map((label) => label.textContent.split(" (")[0]);
     find("summary", menu).textContent = labels.join(", ") || "Any";
   }
   updateSelection();
@@ -229,7 +229,7 @@ document.addEventListener("mouseover", ({ target }) => {
 document.addEventListener("keydown", (event) => {
   const isTyping = event.target.matches("input:not([type=checkbox]), textarea, select");
   if (isTyping || dialog.open || event.ctrlKey || event.metaKey || event.altKey) return;
-  const search = find(".filters [type=text]");
+  const search = find("#search");
   if (event.key === "Escape") find(".filters details[open]")?.removeAttribute("open");
   if (event.key === "p") indicator?.click();
   if (event.key === "/" && search) {

@@ -116,7 +116,7 @@ async def test_other_workspaces_see_and_change_nothing(
                 for method in ("GET", "POST") if route.is_action else ("GET",):
                     response = await client.http.request(method, path, data=values)
                     assert response.status_code == 404, route.path
-            elif path == "/wiki/article":
+            elif path == "/advisories/article":
                 assert (await client.http.get(f"{path}?subject=CVE-2099-1000")).status_code == 404
             elif path in SELECTIONS:
                 response = await client.http.post(path, data={**values, **selection(path, ids)})

@@ -135,4 +135,4 @@ async def test_paging_keeps_filters_and_order(console: ConsoleClient) -> None:
         following = links_of(response, "[rel=next]")
     assert pages == ["h1.test h3.test", "h5.test h7.test", "h9.test"]
     assert "Nothing matches" in text_of(await console.open("/runs?since=2031-01-01T00:00"))
-    assert "No open findings" in text_of(await console.open("/findings?status=open,confirmed"))
+    assert "No open findings" in text_of(await console.open("/findings"))

@@ -129,6 +129,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     ids["open_run_id"] = await post("/runs", name="Release check", **scan)
     await scanner.run(ids["open_run_id"], ["subdomains"])
     ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
+    ids["network_id"] = await post("/networks", name=f"Office{label}", cidrs=["10.1.0.0/16"])
+    ids["exclusion_id"] = await post(
+        "/exclusions", kind="host", value="old.acme.test", reason=f"Fragile{label}"
+    )
+    ids["window_id"] = await post("/blackouts", starts_at="2099-01-01T00:00Z", ends_at="2099-01-02T00:00Z")
     ids["pause_id"] = await post("/pauses", toolset="nmap", reason=f"Firewall maintenance{label}")
     ids["integration_id"] = await post(
         "/integrations", kind="webhook", name=f"SIEM{label}", config={"url": "https://siem.example.com/hook"}
