@@ -17,6 +17,7 @@ from runlane.core.processes import python_argv
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
+from runlane.registry.lifecycle.states import MAX_LOSSES
 from runlane.workspaces.service import allow_networks
 from tests.chaos.audit_checks import Operator
 from tests.chaos.container_checks import check_containers
@@ -45,6 +46,12 @@ CONTAINER_WAIT_S: Final = 30.0
 """How long an injection waits for a running container."""
 
 CONTAINER_POLL_S: Final = 0.1
+SUSPECT_WAIT_S: Final = 30.0
+
+_SUSPECTS: Final = """
+SELECT job_id FROM job_attempts GROUP BY 1
+HAVING count(*) FILTER (WHERE outcome = 'lost') >= $1 AND bool_or(ended_at IS NULL)
+"""
 
 # Jobs of runs that operators act on may be cancelled or skipped, but must never fail.
 _NEVER_COMPLETED: Final = """
@@ -178,12 +185,19 @@ class RegistryChaosRun:
 
     async def _inject(self, injection: Injection) -> None:
         await self._injector.wait_for(injection.process)
+        if injection.process in ("scan", "scan-2"):
+            # One more loss would correctly quarantine a suspect.
+            with suppress(TimeoutError, *DATABASE_ERRORS):
+                await until(self._has_no_suspect, SUSPECT_WAIT_S)
         if injection.process == CONTAINER:
             await self._inject_into_container(injection)
         elif injection.process == WATCHDOG:
             await self._kill_watchdog(injection)
         else:
             self._injector.inject(injection)
+
+    async def _has_no_suspect(self) -> bool:
+        return not await self._installation.pool.fetchval(_SUSPECTS, MAX_LOSSES - 1)
 
     async def _inject_into_container(self, injection: Injection) -> None:
         """Target the newest running container, or skip the injection if none appears."""
