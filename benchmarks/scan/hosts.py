@@ -19,7 +19,7 @@ ZONE: Final = "corp.test"
 RESOLVER: Final = "127.20.0.53"
 NETWORK: Final = "127.16.0.0/12"
 PASSWORD: Final = "invented-for-the-twins"  # noqa: S105
-ISOLATE: Final = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+ISOLATE: Final = ("unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
 """A command prefix. The command can reach only loopback, and everything that it starts ends with it."""
 
 CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "runlane-estate"

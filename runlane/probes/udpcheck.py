@@ -17,7 +17,8 @@ REPLY_TIMEOUTS_S: Final = (0.5, 1.5)
 """The wait after each transmission of a request."""
 
 _MAX_DATAGRAM_BYTES: Final = 65_535
-_TFTP_PORT: Final = 69
+_ANSWERED_FROM_ANOTHER_PORT: Final = (69, 1900)
+"""TFTP, and SSDP as libupnp implements it."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -77,8 +78,8 @@ async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[byt
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
     with socket.socket(socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
-        # Only a connected socket learns that the port is closed, but TFTP responds from another port.
-        is_connected = endpoint[1] != _TFTP_PORT
+        # Only a connected socket learns that the port is closed.
+        is_connected = endpoint[1] not in _ANSWERED_FROM_ANOTHER_PORT
         if is_connected:
             sock.connect(endpoint)
         for timeout_s in REPLY_TIMEOUTS_S:

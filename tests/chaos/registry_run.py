@@ -187,7 +187,7 @@ class RegistryChaosRun:
         await self._injector.wait_for(injection.process)
         if injection.process in ("scan", "scan-2"):
             # One more loss would correctly quarantine a suspect.
-            with suppress(TimeoutError, *DATABASE_ERRORS):
+            with suppress(TimeoutError):
                 await until(self._has_no_suspect, SUSPECT_WAIT_S)
         if injection.process == CONTAINER:
             await self._inject_into_container(injection)

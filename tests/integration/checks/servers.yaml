@@ -3,6 +3,7 @@
 # In `run` and `files`, «A¦B» stands for A on the weak server and for B on its secure twin.
 #   needs:  the program or file without which the test is skipped
 #   extra:  true if only `make test-checks` installs and runs the server
+#   jars:   the name under which .ci/install-check-servers has installed the Java class path
 #   ready:  a command that succeeds once the server has started, if listening is not enough
 #   weak:   the checks that must fail on the weak server and pass on the twin
 #   always: the checks that must fail on both. A server without `weak` has no secure setting, and no twin.
@@ -944,8 +945,10 @@ MLflow:
   extra: true
   needs: mlflow
   ports: [5000]
-  always: [mlflow-no-auth]
-  run: MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false mlflow server --host $ADDRESS --workers 1 --allowed-hosts '*'
+  weak: [mlflow-no-auth]
+  run: >-
+    MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false MLFLOW_FLASK_SERVER_SECRET_KEY=$PASSWORD MLFLOW_AUTH_ADMIN_PASSWORD=$PASSWORD
+    mlflow server --host $ADDRESS --workers 1 --allowed-hosts '*' «¦--app-name basic-auth»
 
 Node-RED:
   extra: true
@@ -1086,3 +1089,289 @@ WordPress:
   ports: [80]
   always: [installer-exposed]
   run: cp -rL /usr/share/wordpress site; rm site/wp-config.php && php -S $ADDRESS:80 -t site
+
+Airflow:
+  extra: true
+  needs: airflow
+  ports: [8080]
+  weak: [airflow-no-auth]
+  run: |
+    export AIRFLOW__CORE__SIMPLE_AUTH_MANAGER_ALL_ADMINS=«True¦False» AIRFLOW__CORE__LOAD_EXAMPLES=False
+    airflow db migrate && airflow api-server --workers 1
+  ready: curl -sf $ADDRESS:8080/api/v2/version
+
+Cassandra:
+  extra: true
+  needs: java
+  jars: cassandra
+  ports: [9042]
+  weak: [cassandra-no-auth]
+  run: &cassandra >-
+    java -Xmx512m -Dcassandra-foreground=yes -Dcassandra.storagedir=$DIR -Dcassandra.skip_wait_for_gossip_to_settle=0
+    -Dcassandra.superuser_setup_delay_ms=$(cat delay) -javaagent:$(ls ${CLASSPATH#.:} | grep jamm)
+    $(printf ' --add-opens java.base/%s=ALL-UNNAMED' java.io java.lang java.nio java.util java.util.concurrent
+    java.util.concurrent.atomic jdk.internal.misc jdk.internal.ref sun.nio.ch) org.apache.cassandra.service.CassandraDaemon
+  files:
+    delay: "900000"
+    cassandra.yaml: |
+      authenticator: «AllowAll¦Password»Authenticator
+      commitlog_sync: batch
+      partitioner: Murmur3Partitioner
+      endpoint_snitch: SimpleSnitch
+      rpc_address: $ADDRESS
+      seed_provider: [{class_name: org.apache.cassandra.locator.SimpleSeedProvider, parameters: [seeds: localhost]}]
+
+Cassandra, with passwords:
+  extra: true
+  needs: java
+  jars: cassandra
+  ports: [9042]
+  weak: [cassandra-default-login]
+  run: *cassandra
+  ready: «grep -q "Created default superuser" log¦true»
+  files:
+    delay: «0¦900000»
+    cassandra.yaml: |
+      authenticator: PasswordAuthenticator
+      commitlog_sync: batch
+      partitioner: Murmur3Partitioner
+      endpoint_snitch: SimpleSnitch
+      rpc_address: $ADDRESS
+      seed_provider: [{class_name: org.apache.cassandra.locator.SimpleSeedProvider, parameters: [seeds: localhost]}]
+
+Flink:
+  extra: true
+  needs: java
+  jars: flink
+  ports: [8081]
+  always: [flink-no-auth]
+  run: java org.apache.flink.runtime.entrypoint.StandaloneSessionClusterEntrypoint --configDir .
+  ready: curl -sf $ADDRESS:8081/overview
+  files:
+    config.yaml: "jobmanager.rpc.address: localhost"
+
+GMediaRender:
+  extra: true
+  needs: gmediarender
+  udp: [1900]
+  always: [ssdp-exposed]
+  run: |
+    ip link add lan up type veth peer name peer && ip link set peer up && ip address add 192.0.2.1/24 dev lan
+    ip route replace local $ADDRESS dev lo table local src $ADDRESS # Otherwise replies come from 127.0.0.1.
+    gmediarender -I lan --logfile /dev/stderr
+  ready: grep -q Ready log
+
+Hadoop, HDFS:
+  extra: true
+  needs: java
+  jars: hadoop
+  ports: [9870]
+  weak: [hdfs-no-auth]
+  run: |
+    java org.apache.hadoop.hdfs.server.namenode.NameNode -format
+    java --add-opens java.base/java.lang=ALL-UNNAMED org.apache.hadoop.hdfs.server.namenode.NameNode
+  ready: curl -sf "$ADDRESS:9870/webhdfs/v1/?op=LISTSTATUS&user.name=root"
+  files: &hadoop
+    core-site.xml: |
+      <configuration>
+        <property name="fs.defaultFS" value="hdfs://localhost"/><property name="hadoop.tmp.dir" value="$DIR"/>
+        «¦<property name="hadoop.http.filter.initializers" value="org.apache.hadoop.security.AuthenticationFilterInitializer"/>»
+        <property name="hadoop.http.authentication.simple.anonymous.allowed" value="«true¦false»"/>
+        <property name="hadoop.http.authentication.signature.secret.file" value="$DIR/secret"/>
+        <property name="yarn.scheduler.capacity.root.queues" value="default"/>
+        <property name="yarn.scheduler.capacity.root.default.capacity" value="100"/>
+      </configuration>
+    log4j.properties: |
+      log4j.rootLogger=ERROR,out
+      log4j.appender.out=org.apache.log4j.ConsoleAppender
+      log4j.appender.out.layout=org.apache.log4j.SimpleLayout
+    secret: $PASSWORD
+    webapps/hdfs/index.html: <title>Hadoop Administration</title>
+
+Hadoop, YARN:
+  extra: true
+  needs: java
+  jars: hadoop
+  ports: [8088]
+  weak: [yarn-no-auth]
+  run: java --add-opens java.base/java.lang=ALL-UNNAMED org.apache.hadoop.yarn.server.resourcemanager.ResourceManager
+  ready: curl -sf "$ADDRESS:8088/ws/v1/cluster/info?user.name=root"
+  files: *hadoop
+
+Jolokia:
+  extra: true
+  needs: java
+  jars: jolokia
+  ports: [8778]
+  weak: [jolokia-no-auth]
+  run: java Main.java
+  files:
+    Main.java: |
+      class Main { public static void main(String[] arguments) throws Exception {
+        org.jolokia.jvmagent.JvmAgent.agentmain("host=$ADDRESS«¦,user=ops,password=$PASSWORD»", null);
+        Thread.currentThread().join();
+      }}
+
+Kafka:
+  extra: true
+  needs: java
+  jars: kafka
+  ports: [9092]
+  weak: [kafka-no-auth]
+  run: java kafka.tools.StorageTool format -t test -c server.properties && java kafka.Kafka server.properties
+  files:
+    server.properties: |
+      process.roles=broker,controller
+      node.id=1
+      log.dirs=$DIR/data
+      controller.quorum.voters=1@localhost:9093
+      controller.listener.names=CONTROLLER
+      inter.broker.listener.name=PEERS
+      listeners=CLIENTS://$ADDRESS:9092,CONTROLLER://localhost:9093,PEERS://localhost:9094
+      listener.security.protocol.map=CLIENTS:«¦SASL_»PLAINTEXT,CONTROLLER:PLAINTEXT,PEERS:PLAINTEXT
+      sasl.enabled.mechanisms=PLAIN
+      listener.name.clients.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required;
+
+Kubelet:
+  extra: true
+  needs: kubelet containerd
+  ports: [10250]
+  weak: [kubelet-no-auth]
+  # The kubelet would change the machine's kernel settings and control groups, so it gets copies or read-only views.
+  run: |
+    for file in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys kernel/keys/root_maxbytes
+    do cat /proc/sys/$file > ${file##*/} && mount --bind ${file##*/} /proc/sys/$file || exit; done
+    findmnt -lnt cgroup,cgroup2 -o TARGET | xargs -n 1 mount -o remount,bind,ro || exit
+    for folder in /var/lib /var/log; do mount -t tmpfs none $folder || exit; done
+    containerd --root $DIR/containerd &
+    until ctr version; do sleep 1; done
+    kubelet --anonymous-auth=«true¦false» --fail-swap-on=false --fail-cgroupv1=false --cgroups-per-qos=false \
+      --enforce-node-allocatable= --make-iptables-util-chains=false --volume-plugin-dir $DIR/plugins
+
+Mono:
+  extra: true
+  needs: fastcgi-mono-server4 caddy
+  ports: [8080]
+  weak: [aspnet-trace]
+  run: fastcgi-mono-server4 /applications=/:$DIR /socket=tcp:127.0.0.1:9000 & caddy run
+  ready: busybox nc 127.0.0.1 9000 -e true
+  files:
+    Caddyfile: ":8080\nreverse_proxy 127.0.0.1:9000 {\ntransport fastcgi\n}"
+    Default.aspx: Shop
+    web.config: |
+      <configuration><system.web>
+        «<trace enabled="true" localOnly="false"/>¦<httpHandlers><remove verb="*" path="trace.axd"/></httpHandlers>»
+      </system.web></configuration>
+
+Neo4j:
+  extra: true
+  needs: java
+  jars: neo4j
+  ports: [7474]
+  weak: [neo4j-no-auth]
+  run: java -Xmx512m org.neo4j.server.CommunityEntryPoint --home-dir=$DIR --config-dir=$DIR --console-mode
+  ready: curl -sf $ADDRESS:7474
+  files:
+    neo4j.conf: |
+      server.default_listen_address=$ADDRESS
+      dbms.security.auth_enabled=«false¦true»
+      db.tx_log.preallocate=false
+
+OpenSearch:
+  extra: true
+  needs: java
+  jars: opensearch
+  ports: [9200]
+  always: [elasticsearch-no-auth] # Logins need a plugin that only the full distribution has.
+  run: java Main.java
+  files:
+    Main.java: |
+      import java.util.*; import org.opensearch.node.*;
+      class Main { public static void main(String[] arguments) throws Exception {
+        var settings = org.opensearch.common.settings.Settings.builder()
+          .put("path.home", "$DIR").put("http.host", "$ADDRESS").put("discovery.type", "single-node").build();
+        var environment = InternalSettingsPreparer.prepareEnvironment(settings, Map.of(), null, () -> "node");
+        new Node(environment, List.of(org.opensearch.transport.Netty4Plugin.class), true) {}.start();
+        Thread.currentThread().join();
+      }}
+
+Selenium:
+  extra: true
+  needs: java
+  jars: selenium
+  ports: [4444]
+  weak: [selenium-no-auth]
+  run: java org.openqa.selenium.grid.Main hub --host $ADDRESS «¦--username ops --password $PASSWORD»
+
+Solr:
+  extra: true
+  needs: java
+  jars: solr
+  ports: [8983]
+  weak: [solr-no-auth]
+  # The embedded server listens only on 127.0.0.1.
+  run: java -Dsolr.install.dir=$DIR Main.java & socat TCP-LISTEN:8983,fork TCP:127.0.0.1:8984
+  ready: test -e started
+  files:
+    solr.xml: <solr/>
+    security.json: '{«¦"authentication": {"class": "solr.BasicAuthPlugin", "blockUnknown": true, "credentials": {"ops": "AAAA AAAA"}}»}'
+    Main.java: |
+      import org.apache.solr.embedded.*;
+      class Main { public static void main(String[] arguments) throws Exception {
+        new JettySolrRunner("$DIR", JettyConfig.builder().setPort(8984).build()).start();
+        new java.io.File("started").createNewFile();
+      }}
+
+Spark:
+  extra: true
+  needs: spark-class
+  ports: [8080]
+  weak: [spark-no-auth, directory-listing]
+  twin_blocks: true
+  run: |
+    export PYSPARK_PYTHON=$(dirname $(command -v spark-class))/python
+    spark-class org.apache.spark.deploy.master.Master --properties-file spark.conf
+  ready: grep -q "elected leader" log
+  files:
+    spark.conf: |
+      «¦spark.ui.filters org.apache.spark.ui.JWSFilter»
+      spark.org.apache.spark.ui.JWSFilter.param.secretKey aW52ZW50ZWQtZm9yLXRoZS10d2lucy1vZi10aGUtY2hlY2tz
+
+Spring Boot:
+  extra: true
+  needs: javac
+  jars: spring
+  ports: [8080]
+  weak: [spring-actuator]
+  run: javac shop/Main.java && java shop.Main «--management.endpoints.web.exposure.include=env¦»
+  files:
+    shop/Main.java: |
+      package shop;
+      @org.springframework.boot.autoconfigure.SpringBootApplication public class Main {
+        public static void main(String[] arguments) { org.springframework.boot.SpringApplication.run(Main.class, arguments); }
+      }
+
+Symfony:
+  extra: true
+  needs: php /usr/share/php/Symfony/Bundle/WebProfilerBundle/autoload.php
+  ports: [80]
+  weak: [symfony-profiler]
+  run: php -S $ADDRESS:80 -t public
+  files:
+    composer.json: "{}"
+    public/index.php: |
+      <?php
+      const BUNDLES = ['FrameworkBundle', 'TwigBundle', 'WebProfilerBundle'];
+      foreach (BUNDLES as $name) require_once "Symfony/Bundle/$name/autoload.php";
+      class Shop extends Symfony\Component\HttpKernel\Kernel {
+        use Symfony\Bundle\FrameworkBundle\Kernel\MicroKernelTrait;
+        function registerBundles(): iterable { foreach (BUNDLES as $name) yield new ("Symfony\\Bundle\\$name\\$name"); }
+        function configureContainer(Symfony\Component\DependencyInjection\Loader\Configurator\ContainerConfigurator $container) {
+          $container->extension('framework', ['secret' => 'shop', 'profiler' => ['enabled' => true]]);
+        }
+        function configureRoutes(Symfony\Component\Routing\Loader\Configurator\RoutingConfigurator $routes) {
+          foreach ($this->debug ? ['profiler', 'wdt'] : [] as $name)
+            $routes->import("@WebProfilerBundle/Resources/config/routing/$name.xml")->prefix("/_$name");
+        }
+      }
+      (new Shop(«'dev', true¦'prod', false»))->handle(Symfony\Component\HttpFoundation\Request::createFromGlobals())->send();

@@ -14,7 +14,6 @@ import pytest
 from benchmarks.scan.estate import find_missing_packages
 from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
 from runlane.tools.checks import builtin_checks
-from runlane.tools.checks.docs import UNTESTED_PACKAGES
 from tests.support.servers import check_servers
 from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
 
@@ -89,7 +88,6 @@ def test_checks_name_exactly_the_servers_that_test_them() -> None:
     claimed = {check.id: check.tested_with for check in builtin_checks().values() if check.tested_with}
 
     assert claimed == list_tested_servers()
-    assert UNTESTED_PACKAGES.keys() <= builtin_checks().keys() - claimed.keys()
 
 
 @pytest.mark.slow

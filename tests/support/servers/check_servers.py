@@ -8,6 +8,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -74,7 +75,8 @@ async def scan(
 
 def start(host: Host, server: dict[str, Any]) -> None:
     environment = (
-        f"export PATH={SEARCH_PATH} PYTHON={sys.executable} JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1"
+        f"export PATH={SEARCH_PATH} PYTHON={sys.executable} JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1 "
+        f"CLASSPATH='.:{CACHE}/extra/java/{server.get('jars')}/lib/*'"
     )
     scripts = {f"{name}.sh": f"{environment}\n{server.get(name, '')}" for name in ("run", "ready")}
     for name, text in {**server.get("files", {}), **scripts}.items():
@@ -130,6 +132,7 @@ def main(name: str) -> object:
         resolver.parent.mkdir(parents=True, exist_ok=True)
         resolver.touch()
     prepare_namespace(FOLDER)
+    socket.sethostname("localhost")  # Java servers need a host name that resolves.
     if name == "estate":
         return asyncio.run(scan_estate({host.name.split(".")[0]: host for host in start_estate(FOLDER)}))
     return scan_server(SERVERS[name])

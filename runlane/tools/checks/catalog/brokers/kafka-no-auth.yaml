@@ -7,6 +7,7 @@ remediation: Use SASL or client certificates on every listener.
 cwe: [CWE-306]
 ports: [9092]
 services: [kafka]
+tested_with: Kafka
 # A Metadata request for no topics. A listener with SASL disconnects.
 tcp:
   - send: '\0\0\0\x0f\0\x03\0\x04RLNE\0\0\0\0\0\0\0'

@@ -8,6 +8,7 @@ remediation: Disable anonymous authentication and the read-only port.
 cwe: [CWE-306]
 ports: [10250, 10255]
 nuclei: [kubelet-pods]
+tested_with: Kubelet
 http:
   paths: [/pods]
   product: kubelet

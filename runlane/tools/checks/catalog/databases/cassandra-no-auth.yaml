@@ -6,6 +6,7 @@ remediation: 'Set `authenticator: PasswordAuthenticator`.'
 cwe: [CWE-306]
 ports: [9042]
 services: [cassandra]
+tested_with: Cassandra
 # STARTUP, which is answered by READY or AUTHENTICATE.
 tcp:
   - send: '\x04\0\0\0\x01\0\0\0\x16\0\x01\0\x0bCQL_VERSION\0\x053.0.0'

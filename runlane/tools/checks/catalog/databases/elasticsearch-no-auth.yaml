@@ -6,6 +6,7 @@ remediation: Enable the security features and create users.
 cwe: [CWE-306]
 ports: [9200]
 nuclei: [elasticsearch]
+tested_with: OpenSearch
 http:
   paths: [/_cluster/health]
   product: 'elasticsearch|opensearch'

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can read and change the graph.
 remediation: Set `dbms.security.auth_enabled=true`.
 cwe: [CWE-306]
 ports: [7474]
+tested_with: Neo4j
 http:
   paths: [/db/neo4j/tx/commit]
   product: neo4j

@@ -4,6 +4,7 @@ severity: high
 description: The page shows other visitors' requests, including their cookies.
 remediation: Allow the page only from loopback, or remove it.
 cwe: [CWE-489]
+tested_with: Mono
 http:
   paths: [/trace.axd, /elmah.axd]
   product: 'asp\.net|microsoft-iis'

@@ -7,6 +7,7 @@ cwe: [CWE-1392]
 ports: [9042]
 services: [cassandra]
 default_login: true
+tested_with: Cassandra
 tcp:
   - send: '\x04\0\0\0\x01\0\0\0\x16\0\x01\0\x0bCQL_VERSION\0\x053.0.0'
     expect: '^\x84...\x03'

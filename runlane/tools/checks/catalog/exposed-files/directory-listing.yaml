@@ -7,7 +7,7 @@ cwe: [CWE-548]
 references: ['https://httpd.apache.org/docs/current/mod/mod_autoindex.html']
 nmap: [http-ls]
 nuclei: [dir-listing]
-tested_with: Apache, Caddy, rclone
+tested_with: Apache, Caddy, Spark, rclone
 http:
   paths: [/]
   scope: directories

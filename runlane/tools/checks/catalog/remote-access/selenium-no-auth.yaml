@@ -5,6 +5,7 @@ description: Anyone who reaches the service can start browsers inside the networ
 remediation: Start the grid with --username and --password.
 cwe: [CWE-306]
 ports: [4444]
+tested_with: Selenium
 http:
   paths: [/status]
   product: selenium
