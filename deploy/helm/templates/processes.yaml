@@ -1,0 +1,28 @@
+{{- range $name, $process := .Values.processes }}
+{{- $context := dict "root" $ "name" $name "process" $process }}
+{{- if $process.replicas }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $.Release.Name }}-{{ $name }}
+  labels: {{- include "runlane.labels" $context | nindent 4 }}
+spec:
+  replicas: {{ $process.replicas }}
+  selector:
+    matchLabels: {{- include "runlane.labels" $context | nindent 6 }}
+  template: {{- include "runlane.pod" $context | nindent 4 }}
+{{- end }}
+{{- if $process.port }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ $name }}
+spec:
+  selector: {{- include "runlane.labels" $context | nindent 4 }}
+  ports:
+    - port: {{ $process.port }}
+      appProtocol: {{ ternary "kubernetes.io/h2c" "http" (eq $name "gateway") }}
+{{- end }}
+{{- end }}
