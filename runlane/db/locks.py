@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """PostgreSQL advisory locks.
 
 A lock is identified by the 64-bit hash of its name, by convention `<kind>/<id>`. It is released when the
@@ -9,12 +10,21 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.db.containment import containing_sql
 
 RELAY_ITERATION: Final = "relay.turn"
 SCAN_EVENTS: Final = "scan_events"
 SUMMARIES: Final = "summaries"
 
 _INVENTORY_NAMESPACE: Final = 0x494E_5645
+
+_LOCK_INVENTORY: Final = f"""
+SELECT pg_advisory_xact_lock({_INVENTORY_NAMESPACE}, key) FROM (
+  SELECT DISTINCT hashtext(coalesce(o.id, t.id)::text) AS key FROM unnest($1::uuid[]) AS wanted
+  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted OFFSET 0) t
+  LEFT JOIN {containing_sql("t")} o ON true
+  ORDER BY 1) keys
+"""
 
 
 def lane_consumer(lane: str) -> str:
@@ -67,9 +77,8 @@ async def try_lock(conn: Connection, name: str) -> bool:
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
     """Lock the stored scan results (the inventory) of these targets until the transaction ends.
 
-    This takes one advisory lock per target, in a fixed order to prevent deadlocks.
+    This takes one advisory lock per target, in a fixed order to prevent deadlocks. It includes the targets
+    that contain these, so two targets that share an asset also share a lock.
     """
-    # The last four bytes of a UUIDv7 are random.
-    if keys := sorted({int.from_bytes(target.bytes[-4:], signed=True) for target in target_ids}):
-        statement = "SELECT pg_advisory_xact_lock($1::int4, key) FROM unnest($2::int4[]) AS key"
-        await conn.execute(statement, _INVENTORY_NAMESPACE, keys)
+    if ids := list(target_ids):
+        await conn.execute(_LOCK_INVENTORY, ids)

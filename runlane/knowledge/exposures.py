@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Exposures: scanned services that run a software version that an advisory lists as vulnerable.
 
 Exposures are updated when an advisory changes, at the end of each scan run, and periodically. They are stored
@@ -17,11 +18,11 @@ from typing_extensions import TypedDict
 
 from runlane.bus import outbox
 from runlane.core.offload import run_in_thread
-from runlane.db import query
+from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
-from runlane.db.tables import asset_services, assets, exposures, run_targets, targets, vulnerabilities
+from runlane.db.tables import asset_services, assets, exposures, targets, vulnerabilities
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
@@ -136,7 +137,6 @@ ORDERS: Final[Orders] = {
 def _conditions(workspace_id: UUID, filters: ExposureFilter) -> list[Condition]:
     conditions = [exposures.c.workspace_id == workspace_id, targets.c.deleted_at.is_(None)]
     wanted = (
-        (assets.c.target_id, filters.target_id),
         (assets.c.id, filters.asset_id),
         (assets.c.value, filters.host and filters.host.lower()),
         (exposures.c.service_id, filters.service_id),
@@ -147,8 +147,9 @@ def _conditions(workspace_id: UUID, filters: ExposureFilter) -> list[Condition]:
     )
     conditions += [column == value for column, value in wanted if value is not None]
     if filters.run_id:
-        scanned = select(run_targets.c.target_id).where(run_targets.c.run_id == filters.run_id)
-        conditions.append(targets.c.id.in_(scanned))
+        conditions.append(containment.of_run_targets(filters.run_id))
+    if filters.target_id:
+        conditions.append(containment.of_target(filters.target_id))
     if filters.severity:
         conditions.append(query.any_of(exposures.c.severity, filters.severity))
     return conditions if filters.include_closed else [*conditions, exposures.c.closed_at.is_(None)]
@@ -179,8 +180,11 @@ async def refresh(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUI
     return await match(await write_session(conn, workspace_id), target_ids=target_ids)
 
 
-_RUN_TARGETS: Final = """
-SELECT workspace_id, array_agg(target_id) FROM run_targets JOIN knowledge_settings USING (workspace_id)
+_RUN_TARGETS: Final = f"""
+SELECT workspace_id, array_agg(DISTINCT owner_id)
+FROM run_targets JOIN knowledge_settings USING (workspace_id),
+  LATERAL (SELECT a.target_id AS owner_id FROM targets t, {containment.contained_sql("t")} a
+           WHERE t.id = run_targets.target_id) owners
 WHERE run_id = $1 GROUP BY workspace_id
 """
 

@@ -38,6 +38,8 @@ class EventFacts:
     severity: Severity
     target_id: UUID | None = None
     groups: frozenset[UUID] = frozenset()
+    asset_targets: frozenset[UUID] = frozenset()
+    """All targets that contain the event's asset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,7 @@ class RoutingRule:
         return (
             facts.severity in severities_from(self.min_severity)
             and (not self.types or any(matches_pattern(facts.type, pattern) for pattern in self.types))
-            and self.target_id in {None, facts.target_id}
+            and self.target_id in {None, facts.target_id, *facts.asset_targets}
             and (self.group_id is None or self.group_id in facts.groups)
         )
 
@@ -139,7 +141,7 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
     """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
     if any(
         (mute.type is not None and matches_pattern(facts.type, mute.type))
-        or (mute.target_id is not None and mute.target_id == facts.target_id)
+        or (mute.target_id is not None and mute.target_id in {facts.target_id, *facts.asset_targets})
         for mute in audience.mutes
     ):
         return frozenset()

@@ -19,6 +19,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
+from runlane.db.containment import containing_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
@@ -122,8 +123,8 @@ class _Draft:
 
 _IS_UNREAD: Final = notifications.c.read_at.is_(None)
 
-_EVENT_TARGETS: Final = """
-SELECT u.ordinal, coalesce(a.target_id, j.target_id) AS target_id
+_EVENT_TARGETS: Final = f"""
+SELECT u.ordinal, coalesce(a.target_id, j.target_id), ARRAY(SELECT t.id FROM {containing_sql("a")} t)
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) WITH ORDINALITY AS u (workspace_id, asset_id, job_id, ordinal)
 LEFT JOIN assets a ON a.id = u.asset_id AND a.workspace_id = u.workspace_id
 LEFT JOIN jobs j ON j.id = u.job_id AND j.workspace_id = u.workspace_id
@@ -303,11 +304,8 @@ async def _load_facts(
     """
     envelopes = [event.envelope for event in events]
     targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
-    unresolved = [
-        event
-        for event in envelopes
-        if event.id not in targets and audiences[event.workspace_id].needs_targets
-    ]
+    unresolved = [event for event in envelopes if audiences[event.workspace_id].needs_targets]
+    containing: dict[UUID, frozenset[UUID]] = defaultdict(frozenset)
     if unresolved:
         rows = await conn.fetch(
             _EVENT_TARGETS,
@@ -315,17 +313,21 @@ async def _load_facts(
             [_read_id(event, "asset_id") for event in unresolved],
             [_read_id(event, "job_id") for event in unresolved],
         )
-        targets |= {unresolved[ordinal - 1].id: target_id for ordinal, target_id in rows if target_id}
+        targets = {unresolved[ordinal - 1].id: found for ordinal, found, _ in rows if found} | targets
+        containing |= {unresolved[ordinal - 1].id: frozenset(ids) for ordinal, _, ids in rows}
     group_ids = {rule.group_id for audience in audiences.values() for rule in audience.rules if rule.group_id}
     groups: dict[UUID | None, set[UUID]] = defaultdict(set)
     if group_ids and targets:
-        for row in await conn.fetch(_TARGET_GROUPS, sorted(set(targets.values())), sorted(group_ids)):
+        target_ids = set(targets.values()).union(*containing.values())
+        for row in await conn.fetch(_TARGET_GROUPS, sorted(target_ids), sorted(group_ids)):
             groups[row["target_id"]].add(row["group_id"])
     items = []
     for event in events:
         target = targets.get(event.envelope.id)
         severity = get_severity(event.envelope.type, event.envelope.data)
-        facts = EventFacts(event.envelope.type, severity, target, frozenset(groups[target]))
+        others = containing[event.envelope.id]
+        its_groups = frozenset(group for each in (target, *others) for group in groups[each])
+        facts = EventFacts(event.envelope.type, severity, target, its_groups, others)
         items.append(_RoutedEvent(event, facts))
     return items
 

@@ -18,6 +18,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import containing_sql
 from runlane.db.tables import projects
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
@@ -83,10 +84,10 @@ def _lookup_sql(table: str, condition: str) -> str:
 
 SYNC_MEMBERSHIP: Final = f"""
 WITH looked AS MATERIALIZED (
-  SELECT a.workspace_id, a.id, a.target_id, a.value, a.addresses, t.tags
+  SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags
   FROM unnest($2::uuid[]) AS wanted (id)
   CROSS JOIN {_lookup_sql("assets", "id = wanted.id")} a
-  JOIN {_lookup_sql("targets", "id = a.target_id")} t ON t.deleted_at IS NULL
+  CROSS JOIN {containing_sql("a")} t
   WHERE a.workspace_id = $1 AND a.gone_at IS NULL
 ), rules AS MATERIALIZED (
   SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])
@@ -205,7 +206,7 @@ SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.
 FROM {members}
 JOIN projects p ON p.id = m.project_id
 JOIN {_lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
-JOIN {_lookup_sql("targets", "id = a.target_id")} t ON t.deleted_at IS NULL
+CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Storage of daily statistics.
 
 Counters, such as failed jobs, are incremented as events arrive. Gauges, such as inventory counts, are
@@ -17,6 +18,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.containment import OUTERMOST_TARGETS
 from runlane.db.tables import daily_statistics
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.automation import StatisticSnapshotCreated
@@ -65,7 +67,7 @@ GROUP BY s.metric, since
 ORDER BY s.metric, since
 """
 
-_SNAPSHOT: Final = """
+_SNAPSHOT: Final = f"""
 WITH due AS (
   SELECT w.id, today.day
   FROM workspaces w, (SELECT (clock_timestamp() AT TIME ZONE 'UTC')::date AS day) AS today
@@ -78,8 +80,8 @@ WITH due AS (
          sum(s.services) AS services, sum(s.findings_info) AS info, sum(s.findings_low) AS low,
          sum(s.findings_medium) AS medium, sum(s.findings_high) AS high, sum(s.findings_critical) AS critical
   FROM due
-  LEFT JOIN targets t ON t.workspace_id = due.id AND t.deleted_at IS NULL
-  LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
+  LEFT JOIN LATERAL (SELECT * FROM {OUTERMOST_TARGETS} t WHERE t.workspace_id = due.id OFFSET 0) t ON true
+  LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id AND t.is_outermost
   GROUP BY due.id, due.day
 ), kept AS (
   INSERT INTO daily_statistics (workspace_id, metric, day, value)

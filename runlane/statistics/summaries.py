@@ -16,9 +16,12 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.registry.inventory.triage import IS_OPEN
+from runlane.registry.targets.overlaps import request_recount
 from runlane.statistics.model import AffectedResources
+from runlane.tools.records import RecordSeverity
 
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000
@@ -61,22 +64,6 @@ class WorkspaceSummaryRow(SummaryRow):
     runs_open: int
 
 
-_MARK_STALE: Final = """
-INSERT INTO target_summaries AS s (workspace_id, target_id)
-SELECT workspace_id, target_id FROM (
-  SELECT t.workspace_id, t.id AS target_id
-  FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
-  JOIN targets t ON t.workspace_id = e.workspace_id AND t.id = e.id
-  UNION
-  SELECT a.workspace_id, a.target_id
-  FROM unnest($3::uuid[], $4::uuid[]) AS e (workspace_id, id)
-  JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
-) AS touched
-ORDER BY workspace_id, target_id
-ON CONFLICT (workspace_id, target_id) DO UPDATE SET
-  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
-"""
-
 # A run that is already queued restarts from its first target.
 _QUEUE_RUNS: Final = """
 INSERT INTO pending_summary_runs AS s (workspace_id, run_id)
@@ -93,8 +80,7 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
     For a changed target or asset, the target's inventory will be recounted. For a changed run, the "latest
     run" fields of the run's targets will be updated.
     """
-    if affected.targets or affected.assets:
-        await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))
+    await request_recount(conn, affected.targets, affected.assets)
     if affected.runs:
         await queue_runs(conn, affected.runs)
 
@@ -145,6 +131,7 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   scanned_at = greatest(s.scanned_at, excluded.scanned_at),
   stale_since = coalesce(s.stale_since, CASE WHEN {_NEEDS_RECOUNT} THEN excluded.stale_since END),
   invalidations = s.invalidations + ({_NEEDS_RECOUNT})::int
+RETURNING s.workspace_id, s.target_id, s.invalidations > old.invalidations AS needs_recount
 """
 
 _ADVANCE_RUNS: Final = """
@@ -175,7 +162,8 @@ async def apply_queued_runs(conn: Connection) -> int:
         else:
             unfinished.append((workspace_id, run_id, target_ids[-1]))
     if targets:
-        await conn.execute(_RECORD_RUNS, *zip(*targets, strict=True))
+        rows = await conn.fetch(_RECORD_RUNS, *zip(*targets, strict=True))
+        await request_recount(conn, [(row[0], row[1]) for row in rows if row["needs_recount"]])
     if finished:
         await conn.execute(_DEQUEUE_RUNS, *_unzip(finished))
     if unfinished:
@@ -194,14 +182,15 @@ _RECOUNT: Final = f"""
 WITH counted AS MATERIALIZED (
   SELECT g.workspace_id, g.target_id, g.invalidations, live.*, open.*
   FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, invalidations)
+  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = g.target_id OFFSET 0) t
   CROSS JOIN LATERAL (
     SELECT count(*) AS assets,
            coalesce(sum((SELECT count(*) FROM ports p WHERE p.workspace_id = a.workspace_id
                          AND p.asset_id = a.id AND p.closed_at IS NULL)), 0) AS ports,
            coalesce(sum((SELECT count(*) FROM asset_services s WHERE s.workspace_id = a.workspace_id
                          AND s.asset_id = a.id AND s.closed_at IS NULL)), 0) AS services
-    FROM assets a
-    WHERE a.workspace_id = g.workspace_id AND a.target_id = g.target_id AND a.gone_at IS NULL
+    FROM {contained_sql("t")} a
+    WHERE a.gone_at IS NULL
   ) AS live
   CROSS JOIN LATERAL (
     SELECT count(*) FILTER (WHERE v.effective_severity = 'info') AS info,
@@ -209,9 +198,9 @@ WITH counted AS MATERIALIZED (
            count(*) FILTER (WHERE v.effective_severity = 'medium') AS medium,
            count(*) FILTER (WHERE v.effective_severity = 'high') AS high,
            count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
-    FROM assets a
+    FROM {contained_sql("t")} a
     JOIN vulnerabilities v ON v.workspace_id = a.workspace_id AND v.asset_id = a.id
-    WHERE a.workspace_id = g.workspace_id AND a.target_id = g.target_id AND v.{IS_OPEN}
+    WHERE v.{IS_OPEN}
   ) AS open
 ), held AS MATERIALIZED (
   SELECT s.workspace_id, s.target_id, s.invalidations = c.invalidations AS is_current
@@ -282,19 +271,19 @@ LEFT JOIN job_histories h ON h.workspace_id = s.workspace_id AND h.id = s.last_r
 WHERE t.workspace_id = $1 AND t.id = $2 AND t.deleted_at IS NULL
 """
 
-_WORKSPACE_SUMMARY: Final = """
-SELECT count(*) AS targets, coalesce(sum(s.assets), 0)::bigint AS assets,
-       coalesce(sum(s.ports), 0)::bigint AS ports, coalesce(sum(s.services), 0)::bigint AS services,
-       coalesce(sum(s.findings_info), 0)::bigint AS info, coalesce(sum(s.findings_low), 0)::bigint AS low,
-       coalesce(sum(s.findings_medium), 0)::bigint AS medium,
-       coalesce(sum(s.findings_high), 0)::bigint AS high,
-       coalesce(sum(s.findings_critical), 0)::bigint AS critical,
+_TOTALS: Final = ", ".join(
+    f"coalesce(sum(s.{name}) FILTER (WHERE t.is_outermost), 0)::bigint AS {name.removeprefix('findings_')}"
+    for name in ("assets", "ports", "services", *(f"findings_{severity}" for severity in RecordSeverity))
+)
+
+_WORKSPACE_SUMMARY: Final = f"""
+SELECT count(*) AS targets, {_TOTALS},
        max(s.scanned_at) AS scanned_at,
        min(coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END)) AS stale_since,
        (SELECT count(*) FROM job_histories h WHERE h.workspace_id = $1 AND h.closed_at IS NULL) AS runs_open
-FROM targets t
+FROM {OUTERMOST_TARGETS} t
 LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
-WHERE t.workspace_id = $1 AND t.deleted_at IS NULL
+WHERE t.workspace_id = $1
 """
 
 

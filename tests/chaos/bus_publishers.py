@@ -47,8 +47,8 @@ _ADD_TARGETS: Final = """
 WITH inserted AS (
   INSERT INTO targets (workspace_id, kind, value) SELECT $1, 'domain', unnest($2::text[]) RETURNING id, value
 )
-INSERT INTO assets (workspace_id, target_id, value, is_primary, first_seen, last_seen)
-SELECT $1, id, value, true, statement_timestamp(), statement_timestamp() FROM inserted
+INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+SELECT $1, id, value, statement_timestamp(), statement_timestamp() FROM inserted
 RETURNING id, target_id, value
 """
 

@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from sqlalchemy import (
     Column,
+    Computed,
     DateTime,
     ForeignKey,
     ForeignKeyConstraint,
@@ -11,6 +12,7 @@ from sqlalchemy import (
     Index,
     MetaData,
     Table,
+    Text,
     UniqueConstraint,
     Uuid,
     text,
@@ -59,6 +61,12 @@ def workspace_id(*, optional: bool = False) -> Column[Any]:
 def created_at() -> Column[Any]:
     """Declare the `created_at` column, which holds the time of insertion."""
     return required("created_at", Timestamp, default=NOW)
+
+
+def path_column(name: str, suffix_sql: str = "") -> Column[Any]:
+    """Declare a column that is generated from a row's network and value; see `runlane.db.containment`."""
+    path = f"CASE WHEN deleted_at IS NULL THEN runlane_path(network_id, value) END{suffix_sql}"
+    return Column(name, Text(collation="C"), Computed(path, persisted=True))
 
 
 def tenant_fk(column: str, table: str, *, ondelete: str | None = None) -> ForeignKeyConstraint:

@@ -8,6 +8,7 @@ from runlane.db.tables.base import (
     created_at,
     index,
     nullable,
+    path_column,
     required,
     table,
     tenant_fk,
@@ -16,7 +17,7 @@ from runlane.db.tables.base import (
     workspace_id,
 )
 
-# A host name or address discovered under a target.
+# A host name or address in a network. It belongs to every target that contains it.
 assets = table(
     "assets",
     uuid_pk(),
@@ -24,7 +25,9 @@ assets = table(
     required("target_id", sa.Uuid),
     nullable("run_id", sa.Uuid),  # The run that discovered it.
     required("value", sa.Text),
-    required("is_primary", sa.Boolean, default="false"),
+    nullable("network_id", sa.Uuid),
+    nullable("deleted_at", Timestamp),  # When the last target that contained it was deleted.
+    path_column("path"),
     required("enabled", sa.Boolean, default="true"),
     required("records", JSONB, default="'{}'"),
     required("addresses", ARRAY(INET), default="'{}'"),
@@ -36,9 +39,11 @@ assets = table(
     nullable("stale_at", Timestamp),  # Set while no scan has confirmed the row for too long.
     created_at(),
     unique("workspace_id", "id"),
-    unique("workspace_id", "target_id", "value"),
+    unique("workspace_id", "path"),
+    tenant_fk("network_id", "internal_networks", ondelete="SET NULL"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
+    index("assets_target", "target_id"),
     index("assets_by_value", "workspace_id, value, id"),
 )
 

@@ -37,6 +37,9 @@ job_histories = table(
     required("exclusions", JSONB, default="'[]'"),  # Objects with a kind and a value, for this run only.
     nullable("rate_per_s", sa.Integer),  # A rate limit for this run only.
     required("is_exact", sa.Boolean, default="false"),  # Subdomains of the targets are not scanned.
+    nullable("host", sa.Text),  # If set, no other asset is scanned.
+    nullable("port", sa.Integer),  # If set, no other service is scanned.
+    nullable("rescan_of", sa.Uuid),  # The asset or finding that the run checks again.
     required("priority", sa.SmallInteger, default="2"),
     nullable("created_by", sa.Text),
     nullable("blocked_reason", sa.Text),
@@ -53,6 +56,7 @@ job_histories = table(
     tenant_fk("schedule_id", "schedules", ondelete="SET NULL"),
     tenant_fk("rerun_of", "job_histories", ondelete="SET NULL"),
     index("job_histories_list", "workspace_id, created_at DESC, id DESC"),
+    index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
 )

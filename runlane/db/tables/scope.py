@@ -9,6 +9,7 @@ from runlane.db.tables.base import (
     created_at,
     index,
     nullable,
+    path_column,
     required,
     table,
     tenant_fk,
@@ -42,8 +43,11 @@ targets = table(
     required("tags", ARRAY(sa.Text), default="'{}'"),
     created_at(),
     nullable("deleted_at", Timestamp),
+    path_column("path"),
+    path_column("path_end", " || '~'"),  # Sorts after every path that the target contains.
     unique("workspace_id", "id"),
     tenant_fk("network_id", "internal_networks"),
+    index("targets_path", "workspace_id, path", where="path IS NOT NULL"),
     index(
         "targets_value",
         "workspace_id, value, network_id",

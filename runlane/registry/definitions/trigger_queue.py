@@ -11,6 +11,7 @@ from uuid import UUID
 
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
+from runlane.db.containment import containing_sql
 from runlane.events import Envelope
 from runlane.registry.definitions.model import EVENTS
 
@@ -50,7 +51,11 @@ FROM unnest($4::text[], $5::uuid[], $6::uuid[], $7::uuid[], $8::text[])
   AS e (event, target_id, asset_id, service_id, severity)
 LEFT JOIN asset_services s ON s.workspace_id = $1 AND s.id = e.service_id
 LEFT JOIN assets a ON a.workspace_id = $1 AND a.id = coalesce(e.asset_id, s.asset_id)
-JOIN targets t ON t.workspace_id = $1 AND t.id = coalesce(e.target_id, a.target_id) AND t.deleted_at IS NULL
+LEFT JOIN LATERAL (
+  SELECT c.id FROM {containing_sql("a")} c
+  WHERE EXISTS (SELECT FROM run_targets WHERE run_id = $2 AND target_id = c.id OFFSET 0)) scanned ON true
+JOIN targets t ON t.workspace_id = $1 AND t.id = coalesce(scanned.id, e.target_id, a.target_id)
+  AND t.deleted_at IS NULL
 LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = $2
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}

@@ -10,6 +10,7 @@ import orjson
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.containment import contained_sql, containing_sql
 from runlane.events import Envelope
 from runlane.registry.inventory import events, history
 from runlane.registry.inventory.cascade import cascade_closures
@@ -42,28 +43,27 @@ from runlane.tools.targets import TargetKind
 # OFFSET 0 forces one lookup per asset, whatever the statistics say about the workspace.
 _ENSURE: Final = f"""
 WITH target AS (
-  SELECT id, kind, value FROM ({targets_by_id_sql("$2")}) chosen
+  SELECT id, kind, value, network_id FROM ({targets_by_id_sql("$2")}) chosen
 ), own AS (
-  SELECT id AS target_id, value, true AS is_primary,
+  SELECT id AS target_id, value, network_id,
          CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{{}}'::inet[] END AS addresses
   FROM target
   WHERE kind <> 'cidr'
   UNION ALL
-  SELECT id, host(address), false, ARRAY[address]
-  FROM (SELECT id, host(network(value::cidr))::inet + step AS address
+  SELECT id, host(address), network_id, ARRAY[address]
+  FROM (SELECT id, network_id, host(network(value::cidr))::inet + step AS address
         FROM target, generate_series(0, (1 << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END
                                                - masklen(value::cidr))) - 1) AS step
         WHERE kind = 'cidr') AS inside
 )
-INSERT INTO assets (workspace_id, target_id, run_id, value, is_primary, addresses, first_seen, last_seen,
+INSERT INTO assets (workspace_id, target_id, run_id, value, network_id, addresses, first_seen, last_seen,
                     created_at)
-SELECT $1, target_id, $3, value, is_primary, addresses, statement_timestamp(), statement_timestamp(),
+SELECT $1, target_id, $3, value, network_id, addresses, statement_timestamp(), statement_timestamp(),
        coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $3), clock_timestamp())
-FROM own
-WHERE NOT EXISTS (SELECT FROM assets a
-                  WHERE a.workspace_id = $1 AND a.target_id = own.target_id AND a.value = own.value OFFSET 0)
-ORDER BY target_id, value
-ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+FROM own, runlane_path(network_id, value) AS own_path
+WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $1 AND a.path = own_path OFFSET 0)
+ORDER BY value, network_id
+ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
 """
 
@@ -71,38 +71,42 @@ RETURNING id, target_id, value
 _IS_RESOLVED: Final = "excluded.last_seen >= a.last_seen AND excluded.records <> '{}'"
 
 _UPSERT: Final = f"""
-INSERT INTO assets AS a (workspace_id, target_id, run_id, value, is_primary, records, addresses,
+INSERT INTO assets AS a (workspace_id, target_id, run_id, value, network_id, records, addresses,
                          first_seen, last_seen)
-SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.is_primary, r.records::jsonb,
+SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.network_id, r.records::jsonb,
        r.addresses::inet[], r.first_seen, r.last_seen
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::boolean[], $6::text[], $7::text[],
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::uuid[], $6::text[], $7::text[],
             $8::timestamptz[], $9::timestamptz[])
-  AS r (workspace_id, target_id, run_id, value, is_primary, records, addresses, first_seen, last_seen)
-ORDER BY r.workspace_id, r.target_id, r.value
-ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET
-  is_primary = a.is_primary OR excluded.is_primary,
+  AS r (workspace_id, target_id, run_id, value, network_id, records, addresses, first_seen, last_seen)
+ORDER BY r.workspace_id, r.value, r.network_id
+ON CONFLICT (workspace_id, path) DO UPDATE SET
   {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
   {entry_presence_sql("a", "gone_at")}
-RETURNING a.workspace_id, a.id, a.target_id, a.value, a.last_seen AS at, old.id IS NULL AS is_new,
-          old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
+RETURNING a.workspace_id, a.id, a.target_id, a.network_id, a.value, a.last_seen AS at,
+          old.id IS NULL AS is_new, old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
 """
 
+_IS_PRIMARY: Final = """EXISTS (
+  SELECT FROM targets WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0)"""
+
 # The first miss already drops the addresses, because they may have a new owner.
-_CLOSE: Final = """
+_CLOSE: Final = f"""
 WITH job AS (
-  SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[])
+  SELECT job.*, t.network_id, t.path, t.path_end
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[])
     WITH ORDINALITY AS job (workspace_id, target_id, run_id, observed_at, zone, absent, number)
+  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = job.target_id OFFSET 0) t
 ), covered AS (
   SELECT a.id, job.number, job.run_id, job.observed_at
   FROM job
-  JOIN assets a ON a.workspace_id = job.workspace_id AND a.target_id = job.target_id
-  WHERE job.zone IS NOT NULL AND NOT a.is_primary AND a.last_seen < job.observed_at
+  CROSS JOIN {contained_sql("job")} a
+  WHERE job.zone IS NOT NULL AND NOT {_IS_PRIMARY} AND a.last_seen < job.observed_at
     AND (a.value = job.zone OR right(a.value, length(job.zone) + 1) = '.' || job.zone)
   UNION
   SELECT a.id, job.number, job.run_id, job.observed_at
   FROM job
   CROSS JOIN jsonb_array_elements_text(job.absent::jsonb) AS n (name)
-  JOIN assets a ON a.workspace_id = job.workspace_id AND a.target_id = job.target_id AND a.value = n.name
+  JOIN assets a ON a.workspace_id = job.workspace_id AND a.path = runlane_path(job.network_id, n.name)
   WHERE a.last_seen < job.observed_at
 ), missing AS (
   SELECT id, count(*)::int AS misses, max(observed_at) AS observed_at,
@@ -110,7 +114,7 @@ WITH job AS (
   FROM covered GROUP BY id
 ), counted AS (
   UPDATE assets a
-  SET missed = a.missed + m.misses, addresses = '{}',
+  SET missed = a.missed + m.misses, addresses = '{{}}',
       gone_at = CASE WHEN a.missed + m.misses >= $7 THEN m.observed_at END
   FROM missing m
   WHERE a.id = m.id AND a.gone_at IS NULL
@@ -119,37 +123,38 @@ WITH job AS (
 SELECT * FROM counted WHERE at IS NOT NULL
 """
 
-_ADD_MENTIONED: Final = """
-INSERT INTO assets (workspace_id, target_id, run_id, value, is_primary, first_seen, last_seen)
-SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.value = t.value, r.at, r.at
+_ADD_MENTIONED: Final = f"""
+INSERT INTO assets (workspace_id, target_id, run_id, value, network_id, first_seen, last_seen)
+SELECT r.workspace_id, outermost.id, r.run_id, r.value, t.network_id, r.at, r.at
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::timestamptz[])
   AS r (workspace_id, target_id, run_id, value, at)
 JOIN targets t ON t.workspace_id = r.workspace_id AND t.id = r.target_id
-ORDER BY r.target_id, r.value, r.at
-ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("t")} o ORDER BY o.path LIMIT 1) outermost
+ORDER BY r.value, t.network_id, r.at
+ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING workspace_id, run_id, id, target_id, value
 """
 
-_CONFIRM: Final = """
+_CONFIRM: Final = f"""
 UPDATE assets a SET stale_at = NULL, gone_at = NULL, missed = 0
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[]) AS job (workspace_id, asset_id, run_id, at)
 WHERE a.workspace_id = job.workspace_id AND a.id = job.asset_id
-  AND coalesce(a.gone_at, a.stale_at) < job.at AND (a.gone_at IS NULL OR a.is_primary)
+  AND coalesce(a.gone_at, a.stale_at) < job.at AND (a.gone_at IS NULL OR {_IS_PRIMARY})
   AND EXISTS (SELECT FROM asset_services s
               WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.last_seen >= job.at)
 RETURNING a.workspace_id, a.id, a.target_id, a.value, job.at, job.run_id, old.gone_at IS NOT NULL AS is_back
 """
 
-_KNOWN_NAMES: Final = """
+_KNOWN_NAMES: Final = f"""
 SELECT t.id, ARRAY(
-  SELECT a.value FROM assets a
-  WHERE a.workspace_id = t.workspace_id AND a.target_id = t.id AND a.enabled
+  SELECT a.value FROM {contained_sql("t")} a WHERE a.enabled
   ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $3) AS names
 FROM targets t
 WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.kind = 'domain'
 """
 
-_Key: TypeAlias = tuple[UUID, str]
+_Key: TypeAlias = tuple[UUID, UUID | None, str]
+"""An asset's workspace, network and value."""
 
 
 async def ensure_primary_assets(
@@ -225,16 +230,16 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
         for job, record in chunk:
             target = targets.get(job.target_id) if job.target_id is not None else None
             is_inside = target and target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
-            if job.target_id is None or not is_inside:
+            if target is None or not is_inside:
                 tracker.count_outside(job)
                 continue
             tracker.count_accepted(job, record.name)
             if record.absent:
                 absent[job.job_id].append(record.name)
             else:
-                seen.append(((job.target_id, record.name), job, record))
+                seen.append(((job.workspace_id, target.network_id, record.name), job, record))
         if seen:
-            ids = await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
+            ids = await _upsert(conn, deduplicate(seen, _rank), tracker)
             await history.record_assets(conn, ((ids[key], job, record) for key, job, record in seen))
             await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
@@ -243,27 +248,26 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
 
 
 async def _upsert(
-    conn: Connection,
-    unique: dict[_Key, Observation[SubdomainRecord]],
-    targets: dict[UUID, PinnedTarget],
-    tracker: MergeTracker,
+    conn: Connection, unique: dict[_Key, Observation[SubdomainRecord]], tracker: MergeTracker
 ) -> dict[_Key, UUID]:
-    values = [_row(key, observed, targets[key[0]].value) for key, observed in unique.items()]
-    rows = await conn.fetch(_UPSERT, *columns(values))
+    values = [_row(key, observed) for key, observed in unique.items()]
+    upserted = await conn.fetch(_UPSERT, *columns(values))
+    rows = {(row["workspace_id"], row["network_id"], row["value"]): row for row in upserted}
 
     def build_events() -> None:
-        for row in rows:
-            key = (row["target_id"], row["value"])
+        for key, row in rows.items():
             if row["is_new"]:
                 job = unique[key].oldest
                 tracker.count_new(job)
-                tracker.events.append(asset_discovered(job.workspace_id, job.run_id, row["id"], *key))
+                tracker.events.append(
+                    asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
+                )
             elif row["is_back"]:
                 change = query.to_row(row, events.AssetChange)
                 tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
 
     tracker.defer(build_events)
-    return {(row["target_id"], row["value"]): row["id"] for row in rows}
+    return {key: row["id"] for key, row in rows.items()}
 
 
 async def _close(
@@ -295,14 +299,14 @@ def _rank(record: SubdomainRecord) -> tuple[object, ...]:
     return (sorted(record.records.items()),)
 
 
-def _row(key: _Key, observed: Observation[SubdomainRecord], primary: str) -> tuple[object, ...]:
+def _row(key: _Key, observed: Observation[SubdomainRecord]) -> tuple[object, ...]:
     record, job = observed.record, observed.newest
     return (
         job.workspace_id,
-        key[0],
+        observed.oldest.target_id,
         observed.oldest.run_id,
         record.name,
-        record.name == primary,
+        key[1],
         orjson.dumps(record.records).decode(),
         _addresses(record),
         observed.oldest.observed_at,

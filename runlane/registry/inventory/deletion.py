@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Deletion of an asset and everything that was found on it."""
 
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
 from runlane.db.tables import asset_services, assets, screenshots
 from runlane.events import EVENT_CATALOG, envelope
@@ -18,6 +20,10 @@ from runlane.events.payloads.inventory import AssetDeleted
 from runlane.registry.targets.service import lock_idle_target
 
 _HINT: Final = "List assets with `runlane asset list`."
+
+_TARGETS: Final = f"""
+SELECT t.id FROM assets a, {containing_sql("a")} t WHERE a.workspace_id = $1 AND a.id = $2 ORDER BY t.id
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +44,14 @@ async def delete_asset(
 
     Raises:
         NotFound: `asset.not_found`.
-        Conflict: `target.busy`, an unfinished run includes the asset's target.
+        Conflict: `target.busy`, an unfinished run includes a target that contains the asset.
     """
     key = {"workspace_id": workspace_id, "id": asset_id}
     found = await query.fetch_value(conn, select(assets.c.target_id).filter_by(**key))
     target_id = require_found(found, "asset", asset_id, _HINT)
     await locks.lock_inventory(conn, [target_id])  # Before the target's row, as in a merge.
-    await lock_idle_target(conn, workspace_id, target_id)
+    for containing_id in await query.fetch_values(conn, _TARGETS, workspace_id, asset_id):
+        await lock_idle_target(conn, workspace_id, containing_id)
     images = select(screenshots.c.object_key).join_from(screenshots, asset_services)
     keys = await query.fetch_values(
         conn, images.where(screenshots.c.workspace_id == workspace_id, asset_services.c.asset_id == asset_id)

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import contained_sql
 from runlane.db.crud import require_found
 from runlane.registry.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.registry.inventory.observations import MergeJob, columns
@@ -91,8 +92,8 @@ CROSS JOIN LATERAL (
   SELECT id, missed > 0 OR gone_at IS NOT NULL AS is_missing FROM assets
   WHERE workspace_id = job.workspace_id AND id = job.asset_id
   UNION ALL
-  SELECT id, true FROM assets
-  WHERE job.asset_id IS NULL AND workspace_id = job.workspace_id AND target_id = job.target_id
+  SELECT a.id, true FROM targets t, {contained_sql("t")} a
+  WHERE job.asset_id IS NULL AND t.workspace_id = job.workspace_id AND t.id = job.target_id
     AND (missed > 0 OR gone_at IS NOT NULL)
 ) a
 CROSS JOIN LATERAL (
@@ -206,9 +207,10 @@ async def get_attributes(
 
 
 _UNCHECKED: Final = f"""
-SELECT count(*) FROM run_targets r
+SELECT count(DISTINCT v.id) FROM run_targets r
 JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
-JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
+JOIN targets t ON t.id = r.target_id
+JOIN {contained_sql("t")} a ON a.value = coalesce(h.host, a.value)
 JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
 WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
   AND NOT v.check_id ^@ 'nmap:'  -- imported script output, which no scan rechecks

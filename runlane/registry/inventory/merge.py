@@ -63,7 +63,8 @@ async def merge(
     kind = Category(category)
     if not jobs:
         return {}
-    await lock_subjects(conn, {kind: jobs})
+    if kind is not Category.BENCH:
+        await lock_subjects(conn, {kind: jobs})
     tracker = await _merge_locked(conn, kind, jobs, publish)
     if kind is Category.PORTS_SCANNER:
         async for copies in copy_shared_scans(conn, jobs):

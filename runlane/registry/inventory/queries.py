@@ -10,7 +10,7 @@ from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Text
 
-from runlane.db import query
+from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
@@ -258,7 +258,9 @@ async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[AssetRow]:
     await require_known_names(conn, workspace_id, filters)
-    statement = select(*query.columns(assets, AssetRow)).where(*_conditions(assets, workspace_id, filters))
+    statement = select(*query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY)).where(
+        *_conditions(assets, workspace_id, filters)
+    )
     if not filters.include_gone:
         statement = statement.where(assets.c.gone_at.is_(None))
     return await fetch_page(conn, statement, ASSET_ORDERS, page, AssetRow)
@@ -446,11 +448,12 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
     optional = (
-        (assets.c.target_id, filters.target_id),
         (assets.c.id, filters.asset_id),
         (assets.c.value, filters.host),
     )
     conditions = [column == value for column, value in optional if value is not None]
+    if filters.target_id is not None:
+        conditions.append(containment.of_target(filters.target_id))
     if filters.search is not None:
         searched = (column for column in table.c if column.name in _SEARCHED)
         conditions.append(

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Locking and lookup of a job's subject, which is the target or asset that it scanned.
 
 A transaction takes advisory locks on its jobs' targets before it adds their results to the inventory. The
@@ -13,22 +14,23 @@ from uuid import UUID
 
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import containing_sql
 from runlane.registry.inventory.observations import MergeJob, MergeTracker
 from runlane.tools import Category
 from runlane.tools.hosts import normalize_host
 
 _PIN_TARGETS: Final = """
-SELECT t.workspace_id, t.id, t.kind, t.value
+SELECT t.workspace_id, t.id, t.kind, t.value, t.network_id
 FROM targets t
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON t.workspace_id = s.workspace_id AND t.id = s.id
 ORDER BY t.id
 FOR KEY SHARE OF t
 """
 
-_PIN_ASSETS: Final = """
-SELECT a.workspace_id, a.id, a.value, a.addresses, CASE WHEN t.kind = 'domain' THEN t.value END AS domain
+_PIN_ASSETS: Final = f"""
+SELECT a.workspace_id, a.id, a.value, a.addresses,
+  (SELECT t.value FROM {containing_sql("a")} t WHERE t.kind = 'domain' ORDER BY t.path LIMIT 1) AS domain
 FROM assets a
-JOIN targets t ON t.workspace_id = a.workspace_id AND t.id = a.target_id
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON a.workspace_id = s.workspace_id AND a.id = s.id
 ORDER BY a.id
 FOR KEY SHARE OF a
@@ -68,6 +70,7 @@ class PinnedTarget:
 
     kind: str
     value: str
+    network_id: UUID | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ class PinnedAsset:
     hosts: frozenset[str]
     """The name and addresses that records about this asset may refer to."""
     domain: str | None
-    """The name of the asset's target, if that is a domain."""
+    """The outermost domain target that contains the asset."""
 
 
 class HasHost(Protocol):
@@ -129,7 +132,7 @@ async def fetch_sharing_assets(conn: Connection, jobs: Sequence[HasSubject]) -> 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
     """Lock the jobs' targets against deletion and return them by ID, omitting any that no longer exist."""
     rows = await _fetch(conn, _PIN_TARGETS, _subjects(Category.SUBDOMAINS, jobs))
-    return {row["id"]: PinnedTarget(row["kind"], row["value"]) for row in rows}
+    return {row["id"]: PinnedTarget(row["kind"], row["value"], row["network_id"]) for row in rows}
 
 
 async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:

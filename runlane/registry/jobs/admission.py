@@ -24,6 +24,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import contained_sql, containing_sql
 from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
 from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
@@ -134,7 +135,7 @@ SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cu
        t.workspace_id IS NOT NULL OR {HAS_SECRETS} OR {_HAS_TEMPLATES} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
-       {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config
+       {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config, h.host
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -143,21 +144,46 @@ WHERE s.run_id = $1 AND s.step_id = $2 AND h.closed_at IS NULL
 FOR SHARE OF h FOR NO KEY UPDATE OF s
 """
 
-_TARGETS = """FROM run_targets r
-JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL"""
+MAX_LISTED_ASSETS: Final = 5_000
+"""A run with more assets finds them by walking the workspace's, instead of sorting its own for each chunk."""
 
-# A target's own name is tried even if it is gone, so that the run reports why it was not scanned.
-_ASSETS = f"""{_TARGETS}
-JOIN assets a ON a.workspace_id = r.workspace_id AND a.target_id = r.target_id
-  AND a.enabled AND (a.gone_at IS NULL OR a.is_primary)
-  AND (a.is_primary OR t.kind = 'cidr' OR NOT (SELECT is_exact FROM job_histories WHERE id = $1))"""
+_ASSET_IDS: Final = f"""
+SELECT ARRAY(
+  SELECT a.id FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t,
+    {contained_sql("t")} a
+  WHERE r.run_id = $1 AND a.value = coalesce($2, a.value) LIMIT $3 + 1)
+"""
 
-_OPEN_SERVICES = f"""{_ASSETS}
-JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
-  AND s.closed_at IS NULL AND s.first_seen <= $2
+# `$5` is the workspace or an array of asset IDs. OFFSET 0 keeps the order, so that LIMIT ends the lookups.
+_WALKED: Final = {
+    table: f"(SELECT * FROM {table} WHERE workspace_id = $5 AND id > $3 ORDER BY id OFFSET 0)"
+    for table in ("assets", "asset_services")
+}
+_LISTED: Final = {
+    "assets": "(SELECT * FROM assets WHERE id = ANY ($5::uuid[]) AND id > $3 ORDER BY id OFFSET 0)",
+    "asset_services": """(
+  SELECT s.* FROM assets a, LATERAL (
+    SELECT * FROM asset_services WHERE workspace_id = a.workspace_id AND asset_id = a.id OFFSET 0) s
+  WHERE a.id = ANY ($5::uuid[]) AND s.id > $3 ORDER BY s.id OFFSET 0)""",
+}
+
+# An asset is scanned once, for the most specific of the run's targets that contain it.
+# One that the run names is tried even if it is gone, so that the run reports why it was not scanned.
+_TARGET_OF_ASSET = f"""JOIN LATERAL (
+  SELECT t.id, t.network_id, h.is_exact, h.port,
+    t.kind = 'cidr' OR a.value = coalesce(h.host, t.value) AS is_named
+  FROM job_histories h, {containing_sql("a")} t
+  WHERE h.id = $1 AND EXISTS (SELECT FROM run_targets WHERE run_id = $1 AND target_id = t.id OFFSET 0)
+  ORDER BY t.path DESC LIMIT 1
+) t ON a.enabled AND (t.is_named OR a.gone_at IS NULL AND NOT t.is_exact)"""
+
+_OPEN_SERVICES = f"""FROM {{asset_services}} s
+CROSS JOIN LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
+{_TARGET_OF_ASSET}
+WHERE s.closed_at IS NULL AND s.first_seen <= $2 AND s.port = coalesce(t.port, s.port)
   AND s.port NOT BETWEEN {PRINTER_PORTS[0]} AND {PRINTER_PORTS[-1]}"""
 
-_SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
+_SERVICE = """s.id AS subject_id, t.id AS target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port, 'tls', s.is_tls,
                           'service', s.service,
                           'products', ARRAY(SELECT s.product WHERE s.product IS NOT NULL
@@ -174,7 +200,7 @@ _SUBJECTS: Final = {
     # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
     FanOut.TARGETS: """
 SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
-       jsonb_build_object('host', t.value, 'kind', t.kind,
+       jsonb_build_object('host', coalesce($5, t.value), 'kind', t.kind,
                           'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
 FROM run_targets r
 CROSS JOIN LATERAL (
@@ -184,28 +210,27 @@ WHERE r.run_id = $1 AND r.target_id > $3
 ORDER BY r.target_id
 LIMIT $4""",
     FanOut.ASSETS: f"""
-SELECT a.id AS subject_id, a.target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
+SELECT a.id AS subject_id, t.id AS target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec,
        a.addresses,
        -- An alias that this run has not seen may since have moved.
        CASE WHEN a.last_seen >= (SELECT created_at FROM job_histories WHERE id = $1)
             THEN lower(rtrim(a.records -> 'CNAME' ->> 0, '.')) END AS cname
-{_ASSETS}
-WHERE r.run_id = $1 AND a.created_at <= $2 AND a.id > $3
+FROM {{assets}} a
+{_TARGET_OF_ASSET}
+WHERE a.created_at <= $2 OR t.is_named
 ORDER BY a.id
 LIMIT $4""",
     FanOut.SERVICES: f"""
 SELECT {_SERVICE} AS spec,
        (SELECT o.attributes ->> 'service' FROM run_observations o
         WHERE o.run_id = $1 AND o.entry_id = s.id) AS confirmed_service
-{_OPEN_SERVICES}
-WHERE r.run_id = $1 AND s.protocol = 'tcp' AND s.id > $3
+{_OPEN_SERVICES} AND s.protocol = 'tcp'
 ORDER BY s.id
 LIMIT $4""",
     FanOut.WEB_SERVICES: f"""
 SELECT {_SERVICE} || jsonb_build_object('url', s.url) AS spec
-{_OPEN_SERVICES}
-WHERE r.run_id = $1 AND s.web_seen_at IS NOT NULL AND s.id > $3
+{_OPEN_SERVICES} AND s.web_seen_at IS NOT NULL
 ORDER BY s.id
 LIMIT $4""",
 }
@@ -271,18 +296,28 @@ async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record],
 
     Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
     """
+    statement, scope = await _choose_statement(conn, step)
     subjects: list[Record] = []
     while True:
         after = subjects[-1]["subject_id"] if subjects else step["admit_cursor"] or _START_CURSOR
-        page = await conn.fetch(
-            _SUBJECTS[step["fans_out"]], step["run_id"], step["scope_as_of"], after, CHUNK_SIZE
-        )
+        page = await conn.fetch(statement, step["run_id"], step["scope_as_of"], after, CHUNK_SIZE, scope)
         subjects += page
         if len(page) < CHUNK_SIZE or not _shares_addresses(step):
             return subjects, len(page) < CHUNK_SIZE
         addresses = {row["spec"]["address"] or row["cname"] or row["subject_id"] for row in subjects}
         if len(addresses) >= CHUNK_SIZE or len(subjects) >= port_jobs.MAX_SHARING_ASSETS:
             return subjects, False
+
+
+async def _choose_statement(conn: Connection, step: Record) -> tuple[str, object]:
+    """Return the query for a step's subjects, and its parameter `$5`."""
+    statement = _SUBJECTS[step["fans_out"]]
+    if step["fans_out"] == FanOut.TARGETS:
+        return statement, step["host"]
+    ids = await conn.fetchval(_ASSET_IDS, step["run_id"], step["host"], MAX_LISTED_ASSETS)
+    if len(ids) > MAX_LISTED_ASSETS:
+        return statement.format_map(_WALKED), step["workspace_id"]
+    return statement.format_map(_LISTED), ids
 
 
 def _shares_addresses(step: Record) -> bool:

@@ -41,6 +41,7 @@ from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
 from runlane.registry.targets.host_targets import find_host_targets, outermost_hosts
 from runlane.registry.targets.networks import AddressSpace, get_address_space
+from runlane.registry.targets.overlaps import lock_for_addition
 from runlane.registry.targets.service import create_imported_targets
 from runlane.tools import TOOLS, Category
 from runlane.tools.addresses import is_allowed, parse_address
@@ -119,14 +120,14 @@ SELECT DISTINCT $1::uuid, $2::uuid, unnest($3::uuid[])
 
 # A name gets no address, because later scans would connect to it. `least` ignores NULL and future times.
 _INSERT_ASSETS: Final = """
-INSERT INTO assets (workspace_id, run_id, target_id, value, is_primary, addresses, first_seen, last_seen)
-SELECT $1, $2, t.id, u.host, u.host = t.value,
+INSERT INTO assets (workspace_id, run_id, target_id, value, network_id, addresses, first_seen, last_seen)
+SELECT $1, $2, t.id, u.host, t.network_id,
        CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.host::inet] END,
        least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
 FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen)
 JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
-ORDER BY t.id, u.host
-ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+ORDER BY u.host
+ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
 """
 
@@ -139,7 +140,8 @@ WITH job AS (
          jsonb_build_object('host', coalesce(a.value, t.value, u.host), 'kind', 'host', 'imported', true)
   FROM unnest($7::uuid[], $8::text[], $9::text[]) WITH ORDINALITY AS u (target_id, host, category, number)
   LEFT JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
-  LEFT JOIN assets a ON a.workspace_id = $1 AND a.target_id = u.target_id AND a.value = u.host
+  CROSS JOIN runlane_path(t.network_id, u.host) AS host_path
+  LEFT JOIN assets a ON a.workspace_id = $1 AND a.path = host_path AND t.id IS NOT NULL
   RETURNING id, workspace_id, step_id, tool_id, category, target_id, asset_id, ordinal
 ), attempt AS (
   INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,
@@ -161,6 +163,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
         TooLarge: The file has more than `MAX_HOSTS` hosts, or more than `MAX_BATCH_BYTES` for one host.
     """
+    await lock_for_addition(conn, request.workspace_id)
     await check_open_run_limit(conn, request.workspace_id)
     _check_size(len({e.host for e in request.file.entries if e.category is not Category.SUBDOMAINS}))
     space = await get_address_space(conn, request.workspace_id, request.network)

@@ -44,6 +44,9 @@ class LockedRun:
     exclusions: list[dict[str, str]]
     rate_per_s: int | None
     is_exact: bool
+    host: str | None
+    port: int | None
+    rescan_of: UUID | None
 
     def require_open(self) -> None:
         """Raise the error `run.closed` if the run has ended."""

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import contained_sql
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
@@ -156,12 +157,13 @@ ORDER BY s.position, j.status, j.reason, j.rank
 
 # Certificates and links reveal names after the port scan has selected its hosts.
 _LATE_NAMES: Final = f"""
-SELECT s.step_id, count(*) AS jobs, (array_agg(a.value ORDER BY a.value))[:$3] AS names
+SELECT s.step_id, count(DISTINCT a.id) AS jobs, (array_agg(DISTINCT a.value ORDER BY a.value))[:$3] AS names
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
 JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
 JOIN run_targets r ON r.run_id = s.run_id
-JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
+JOIN targets target ON target.id = r.target_id
+CROSS JOIN {contained_sql("target")} a
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of
   AND NOT {is_optional_sql("s")}
 GROUP BY s.step_id, s.position

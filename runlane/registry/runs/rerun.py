@@ -360,6 +360,9 @@ async def _copy_run(
         exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in run.exclusions],
         rate_per_s=run.rate_per_s,
         is_exact=run.is_exact,
+        host=run.host,
+        port=run.port,
+        rescan_of=run.rescan_of,
     )
     run_id = await write_run(conn, start, merge_only=merge_only)
     await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)

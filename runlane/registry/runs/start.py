@@ -102,6 +102,11 @@ class StartRun:
     rate_per_s: int | None = None
     is_exact: bool = False
     """Whether to leave out the subdomains of the targets."""
+    host: str | None = None
+    """If set, only this asset of the targets is scanned, and of its services only those on `port`, if set."""
+    port: int | None = None
+    rescan_of: UUID | None = None
+    """The asset or finding that the run checks again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +123,13 @@ class StartedRun:
 # that were not selected.
 _INSERT_TARGETS = """
 WITH {cte}chosen AS MATERIALIZED (
-  SELECT source.target_id, t.kind, t.value FROM ({query}) source
-  LEFT JOIN LATERAL (SELECT kind, value FROM targets WHERE id = source.target_id OFFSET 0) t ON true
+  SELECT source.target_id, t.kind, t.value, t.path FROM ({query}) source
+  LEFT JOIN LATERAL (SELECT kind, value, path FROM targets WHERE id = source.target_id OFFSET 0) t ON true
   LIMIT {limit} + 1
 ), inserted AS (
   INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
   SELECT $1::uuid, $2::uuid, c.target_id, NOT EXISTS (
-    SELECT FROM assets a
-    WHERE a.workspace_id = $1 AND a.target_id = c.target_id AND a.value = c.value AND c.kind <> 'cidr'
-    OFFSET 0)
+    SELECT FROM assets a WHERE a.workspace_id = $1 AND a.path = c.path OFFSET 0)
   FROM chosen c
 )
 SELECT count(*), coalesce(sum({cidr_size}) FILTER (WHERE kind = 'cidr'), 0),
@@ -218,6 +221,9 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
         exclusions=[asdict(each) for each in request.exclusions],
         rate_per_s=request.rate_per_s,
         is_exact=request.is_exact,
+        host=request.host,
+        port=request.port,
+        rescan_of=request.rescan_of,
     )
     run_id: UUID = await query.fetch_value(conn, statement.returning(job_histories.c.id))
     await _write_targets(conn, run_id, request)

@@ -16,7 +16,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.offload import run_in_thread
-from runlane.db import commands, query
+from runlane.db import commands, containment, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
@@ -26,6 +26,7 @@ from runlane.events.payloads.administration import TargetDeleted
 from runlane.events.payloads.inventory import TargetCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
+from runlane.registry.targets import overlaps
 from runlane.registry.targets.networks import get_address_space, pin_network
 from runlane.registry.targets.selection import (
     TargetSelection,
@@ -130,6 +131,7 @@ async def create_target(
         parsed = parse_target(value, space.cidrs, is_bound=space.is_bound)
     except Invalid as error:
         raise Invalid(error.detail, code=error.code, fields={"value": error.detail}) from error
+    await overlaps.lock_for_addition(conn, workspace_id)
     statement = (
         insert(targets)
         .values(workspace_id=workspace_id, kind=parsed.kind, value=parsed.value, network_id=space.network_id)
@@ -166,7 +168,7 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
 async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
     """Count the assets (hosts) ever found for a target, including those that later disappeared."""
     return await query.count(
-        conn, assets, assets.c.workspace_id == workspace_id, assets.c.target_id == target_id
+        conn, assets, assets.c.workspace_id == workspace_id, containment.of_target(target_id)
     )
 
 
@@ -223,6 +225,7 @@ async def import_targets(
     )
     if file.errors:
         return ImportResult(0, 0, 0, file.errors)
+    await overlaps.lock_for_addition(conn, workspace_id)
     rows = await conn.fetch(
         _UPSERT,
         workspace_id,
@@ -327,7 +330,8 @@ async def move_target(
     """Move a target into the internal network with this name or id. Idempotent.
 
     If the network is None, the target is removed from its current network. The target's pending jobs are
-    requeued for the workers of the new network. Its recorded hosts, services and findings are kept.
+    requeued for the workers of the new network. Its recorded hosts, services and findings move with it,
+    except those that another target in the old network contains.
 
     A target cannot be moved while it has jobs in progress, because their results would describe the old
     network.
@@ -335,10 +339,12 @@ async def move_target(
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
         Invalid: `target.address_refused`, the address is not allowed in the new network.
-        Conflict: `target.duplicate`; `target.busy` if the target is locked or has jobs in progress, or if
+        Conflict: `target.duplicate` if the new network has the target or one of its hosts.
+            `target.busy` if the target is locked or has jobs in progress, or if
             a run that scans the target is starting or ending.
     """
     space = await get_address_space(conn, workspace_id, network)
+    await overlaps.lock_for_removal(conn, workspace_id, target_id)
     # Runs are always locked before targets and jobs. This also waits for job admission, which holds the run.
     runs = await query.fetch_values(conn, f"{_OPEN_RUNS} FOR NO KEY UPDATE OF h", workspace_id, target_id)
     statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update(nowait=True)
@@ -358,12 +364,16 @@ async def move_target(
     if any(job["is_in_progress"] for job in live_jobs):
         detail = f"Target '{target.value}' has jobs in progress. Wait for them or cancel them."
         raise Conflict(detail, code="target.busy")
+    if await overlaps.hand_over_assets(conn, workspace_id, target_id) and runs:
+        detail = f"Target '{target.value}' shares hosts with another target. Move it when its scan has ended."
+        raise Conflict(detail, code="target.busy")
     move = update(targets).where(targets.c.id == target_id).values(network_id=space.network_id)
     try:
         await query.execute(conn, move)
     except asyncpg.UniqueViolationError as error:
         detail = f"Target '{target.value}' already exists in the destination network."
         raise Conflict(detail, code="target.duplicate") from error
+    await _move_assets(conn, workspace_id, target, space.network_id)
     move_jobs = update(jobs).where(query.any_of(jobs.c.id, (job["id"] for job in live_jobs)))
     await query.execute(conn, move_jobs.values(network_id=space.network_id, dispatch_id=None))
     await commands.nudge_runs(conn, runs)
@@ -379,17 +389,40 @@ async def move_target(
     return replace(target, network_id=space.network_id)
 
 
+async def _move_assets(
+    conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
+) -> None:
+    move = update(assets).filter_by(workspace_id=workspace_id, target_id=target.id)
+    try:
+        await query.execute(conn, move.values(network_id=network_id))
+    except asyncpg.UniqueViolationError as error:
+        detail = (
+            f"The destination network already has hosts of target '{target.value}'. "
+            "Delete the target and create it in that network, or delete those hosts."
+        )
+        raise Conflict(detail, code="target.duplicate") from error
+    await overlaps.request_recount(conn, [(workspace_id, target.id)])
+
+
 async def delete_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
 ) -> TargetRow:
     """Mark a target as deleted, which hides its inventory and removes it from groups and future runs.
 
+    Assets that another target contains stay visible, with their findings.
+
     Raises:
         NotFound: `target.not_found`.
         Conflict: `target.busy`, an unfinished run includes the target.
     """
+    await overlaps.lock_for_removal(conn, workspace_id, target_id)
     await lock_idle_target(conn, workspace_id, target_id)
     target = await get_target(conn, workspace_id, target_id)
+    if await overlaps.hand_over_assets(conn, workspace_id, target_id):
+        # Events that are still on their way name this target, which will no longer overlap any other.
+        await overlaps.request_recount(conn, [(workspace_id, target_id)])
+    hide = update(assets).filter_by(workspace_id=workspace_id, target_id=target_id)
+    await query.execute(conn, hide.values(deleted_at=query.clock_timestamp()))
     mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
     await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
     await query.execute(

@@ -20,7 +20,7 @@ _INVENTORY = """
 WITH asset AS (
   INSERT INTO assets (workspace_id, target_id, run_id, value, addresses, first_seen, last_seen)
   VALUES ($1, $2, $3, 'app.lab.test', '{127.7.0.3}', now(), now())
-  ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET last_seen = excluded.last_seen RETURNING id
+  ON CONFLICT (workspace_id, path) DO UPDATE SET last_seen = excluded.last_seen RETURNING id
 ), service AS (
   INSERT INTO asset_services (workspace_id, asset_id, run_id, port, protocol, url, status, tls,
                               first_seen, last_seen)

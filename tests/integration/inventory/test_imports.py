@@ -1,53 +1,24 @@
 """Imports of scanner output files, from the API to the inventory."""
 
 import json
-from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from uuid import UUID
 
 import pytest
-from temporalio.testing import ActivityEnvironment
 
-from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.db.migrate import seed_tools
 from runlane.projects.membership import AffectedAsset, apply_asset_changes
-from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs.service import close_run, close_step
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
+from tests.support.registry.importer import PATH, Importer
 from tests.support.scanner.scan_samples import NMAP_XML, json_lines, nuclei_result
 from tests.support.scanner.worker_harness import run_core_services
 
 pytestmark = pytest.mark.integration
-
-PATH = "/v1/imports"
-
-
-@dataclass(frozen=True)
-class Importer:
-    api: ApiHarness
-    caller: Caller
-
-    async def run(self, content: bytes, **query: str) -> dict[str, Any]:
-        """Upload a file, do the work of its workflow and return the summary."""
-        response = await self.caller.http.post(PATH, content=content, params=query)
-        assert response.status_code == 202, response.text
-        run_id, pool = UUID(response.json()["run_id"]), self.api.pool
-        rows = await pool.fetch("SELECT id::text FROM dispatches WHERE run_id = $1", run_id)
-        finalize = ResultActivities(pool, self.api.app.state.resources.storage).finalize_batches
-        await ActivityEnvironment().run(finalize, FinalizeInput([EndedBatch(row["id"]) for row in rows]))
-        async with pool.acquire() as conn, conn.transaction():
-            await close_step(conn, run_id, "import")
-            await close_run(conn, run_id, RunVerb.COMPLETE)
-        return {**response.json(), **(await self.caller.http.get(response.headers["Location"])).json()}
-
-    async def rows(self, sql: str) -> set[tuple[Any, ...]]:
-        return {tuple(row) for row in await self.api.pool.fetch(sql)}
 
 
 @pytest.fixture

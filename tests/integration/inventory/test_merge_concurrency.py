@@ -30,7 +30,7 @@ Groups = Mapping[Category, Sequence[MergeJob]]
 
 # The inventory's state, without generated IDs and write times.
 STATE = (
-    "SELECT value, is_primary, records, addresses, run_id, first_seen, last_seen FROM assets"
+    "SELECT value, records, addresses, run_id, first_seen, last_seen FROM assets"
     " WHERE workspace_id = $1 ORDER BY value",
     "SELECT a.value, p.address, p.port, p.run_id, p.first_seen, p.last_seen FROM ports p"
     " JOIN assets a ON a.id = p.asset_id WHERE p.workspace_id = $1 ORDER BY 1, 2, 3",

@@ -167,7 +167,7 @@ async def test_alias_keeps_its_services_on_an_address_that_was_not_scanned(site:
 
 
 async def test_open_port_revives_a_gone_primary_asset(site: MergeHarness) -> None:
-    await site.pool.execute("UPDATE assets SET is_primary = true")
+    await site.add_target("domain", "app.lab.test")
     for minute in (1, 2):
         await scan(site, NAMES, ABSENT, minute=minute)
 
@@ -210,7 +210,7 @@ async def test_unconfirmed_entries_are_stale_until_seen_again(site: MergeHarness
     for table in ("assets", "asset_services", "urls", "vulnerabilities"):
         age = f"UPDATE {table} SET first_seen = $1, last_seen = $1"  # noqa: S608
         await site.pool.execute(age, datetime.now(UTC) - timedelta(days=40))
-    await site.pool.execute("DELETE FROM assets WHERE is_primary")
+    await site.pool.execute("DELETE FROM assets WHERE value = 'lab.test'")
     soon = (datetime.now(UTC) - START) / timedelta(minutes=1) + 60
 
     assert await sweep(41) == set()
@@ -235,7 +235,7 @@ async def test_in_scope_names_in_certificates_and_links_become_assets(site: Merg
     emitted = await scan(site, PORTS, PORT | {"certificate": {"san": san}}, minute=1)
     emitted += await scan(site, WEB, page, minute=1) + await scan(site, URLS, *links, minute=1)
 
-    rows = await site.rows("SELECT value FROM assets WHERE workspace_id = $1 AND NOT is_primary")
+    rows = await site.rows("SELECT value FROM assets WHERE workspace_id = $1 AND value <> 'lab.test'")
     assert {row[0] for row in rows} == {f"{n}.lab.test" for n in ("app", "mail", "cn", "sso", "wiki", "cdn")}
     assert emitted == ["asset.discovered"] * 5
 

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.integration
 
 NAMES = Category.SUBDOMAINS
 ZONE = {"zone": "lab.test", "method": ["axfr", "wordlist"]}
-ASSET = "SELECT * FROM assets WHERE workspace_id = $1 AND value = $2"
+ASSETS = "SELECT * FROM (SELECT *, path IN (SELECT path FROM targets) AS is_primary FROM assets) a"
+ASSET = f"{ASSETS} WHERE workspace_id = $1 AND value = $2"
 
 
 @pytest_asyncio.fixture
@@ -116,7 +117,7 @@ async def test_reported_target_name_is_the_primary_asset(merge_harness: MergeHar
         NAMES, merge_harness.job(NAMES, name("lab.test", "127.7.0.1"), name("a.lab.test"))
     )
 
-    primary = await merge_harness.rows("SELECT value FROM assets WHERE workspace_id = $1 AND is_primary")
+    primary = await merge_harness.rows(f"{ASSETS} WHERE workspace_id = $1 AND is_primary")
     assert [row["value"] for row in primary] == ["lab.test"]
 
 
@@ -241,7 +242,7 @@ async def test_primary_asset_is_never_gone(merge_harness: MergeHarness) -> None:
 
 async def fetch_assets(merge_harness: MergeHarness, target_id: UUID) -> list[Record]:
     return await merge_harness.rows(
-        "SELECT * FROM assets WHERE workspace_id = $1 AND target_id = $2 ORDER BY addresses", target_id
+        f"{ASSETS} WHERE workspace_id = $1 AND target_id = $2 ORDER BY addresses", target_id
     )
 
 

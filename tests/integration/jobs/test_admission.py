@@ -100,7 +100,13 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     await pool.execute("ANALYZE targets, run_targets")
 
     query_plan = await plan(
-        pool, admission._SUBJECTS[FanOut.TARGETS], run_id, datetime.now(UTC), admission._START_CURSOR, 1000
+        pool,
+        admission._SUBJECTS[FanOut.TARGETS],
+        run_id,
+        datetime.now(UTC),
+        admission._START_CURSOR,
+        1000,
+        None,
     )
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", query_plan), query_plan

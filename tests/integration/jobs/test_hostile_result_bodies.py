@@ -24,7 +24,7 @@ from tests.support.scanner.scan_host import FakeScanWorker, enroll
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 QUARANTINED = "SELECT (summary ->> 'rejected')::int FROM job_attempts WHERE ended_at IS NOT NULL"
-NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE NOT is_primary"
+NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE path NOT IN (SELECT path FROM targets)"
 ADD_OLD_NAME = """
 INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
 SELECT workspace_id, id, 'old.b.test', '2020-01-01', '2020-01-01' FROM targets WHERE value = 'b.test'

@@ -97,15 +97,19 @@ SCOPES = st.lists(RULES, min_size=1, max_size=3)
 
 
 async def insert_asset(pool: Pool, workspace_id: UUID, spec: AssetSpec) -> UUID:
-    """Insert an asset with its own target and inventory."""
+    """Insert an asset with its own network, target and inventory."""
     target_id = await pool.fetchval(
-        """INSERT INTO targets (workspace_id, kind, value, tags)
-           VALUES ($1, 'domain', gen_random_uuid()::text, $2) RETURNING id""",
-        workspace_id, sorted(spec.tags),
+        """WITH network AS (
+             INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'n' || uuidv4()) RETURNING id)
+           INSERT INTO targets (workspace_id, kind, value, tags, network_id)
+           SELECT $1, 'domain', $3, $2, id FROM network RETURNING id""",
+        workspace_id, sorted(spec.tags), spec.host,
     )  # fmt: skip
     asset_id: UUID = await pool.fetchval(
-        """INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen, gone_at)
-           VALUES ($1, $2, $3, $4::text[]::inet[], $5, $5, CASE WHEN $6 THEN $5::timestamptz END)
+        """INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen, gone_at,
+                               network_id)
+           VALUES ($1, $2, $3, $4::text[]::inet[], $5, $5, CASE WHEN $6 THEN $5::timestamptz END,
+                   (SELECT network_id FROM targets WHERE id = $2))
            RETURNING id""",
         workspace_id, target_id, spec.host, sorted(spec.addresses), START, spec.is_gone,
     )  # fmt: skip
@@ -281,7 +285,7 @@ async def test_each_asset_is_added_once_despite_lane_restarts(
 
 
 async def test_evaluating_a_chunk_does_not_scan_all_assets(pool: Pool, workspace_id: UUID) -> None:
-    target_id = await insert_target(pool, workspace_id, "domain", "a.test")
+    target_id = await insert_target(pool, workspace_id, "domain", "test")
     await pool.execute(
         """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
            SELECT $1, $2, 'h' || n || '.d' || n % 400 || '.test', now(), now()

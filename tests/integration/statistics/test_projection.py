@@ -229,7 +229,6 @@ async def test_events_alone_keep_the_counts_exact_after_every_scan(pool: Pool) -
 
 async def test_events_alone_keep_the_counts_exact_for_a_web_service_and_a_returning_host(pool: Pool) -> None:
     harness = await MergeHarness.create(pool, domain="app.lab.test")
-    await pool.execute("UPDATE assets SET is_primary = true")
     response = {"url": ORIGIN, "status": 200}
     scanned = {"address": "127.7.0.3", "ports": "1-9000"}
     absent = {"name": "app.lab.test", "absent": True}

@@ -1,0 +1,70 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""SQL for the assets that a target contains, and for the targets that contain an asset.
+
+Both tables have a generated `path` with the network and the value, most significant part first:
+`/test.lab.dev.` for `dev.lab.test`, and the bits of an address or range. A target contains every row whose
+path starts with its own. Deleted rows have no path.
+
+`assets.target_id` is only one of the targets that contain the asset. It refers to a deleted target only if no
+other target contained the asset then.
+"""
+
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import bindparam, func, select, text
+
+from runlane.db.query import Condition
+from runlane.db.tables import assets, targets
+
+_OWNER: Final = targets.alias("owner")
+
+IS_PRIMARY: Final = (
+    select(_OWNER.c.id).filter_by(workspace_id=assets.c.workspace_id, path=assets.c.path).offset(0).exists()
+)
+"""Whether an asset is itself a target."""
+
+OUTERMOST_TARGETS: Final = """(
+  SELECT workspace_id, id, created_at, (path < max(path_end) OVER (
+    PARTITION BY workspace_id ORDER BY path ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING))
+    IS NOT TRUE AS is_outermost
+  FROM targets WHERE deleted_at IS NULL)"""
+"""A subquery for the targets. A sum over those with `is_outermost` counts each asset once."""
+
+
+def of_target(target_id: UUID) -> Condition:
+    """Build a condition on `assets` for those that a target contains."""
+    start, end = (
+        select(bound).where(_OWNER.c.id == target_id).scalar_subquery()
+        for bound in (_OWNER.c.path, _OWNER.c.path_end)
+    )
+    # The first term is redundant, but its statistics tell the planner how large the target is.
+    return (assets.c.target_id == target_id) | (assets.c.path >= start) & (assets.c.path < end)
+
+
+def of_run_targets(run_id: UUID) -> Condition:
+    """Build a condition on `assets` for those in a run's targets, or the one that it rescans."""
+    ids = text(f"""ARRAY(
+  SELECT a.id FROM job_histories h JOIN run_targets r ON r.run_id = h.id,
+    LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t, {contained_sql("t")} a
+  WHERE h.id = :run_id AND a.value = coalesce(h.host, a.value))""")
+    return assets.c.id == func.any(ids.bindparams(bindparam("run_id", run_id, unique=True)))
+
+
+# OFFSET 0 forces one lookup per outer row, and ORDER BY favors the right index when statistics are outdated.
+def contained_sql(target: str, table: str = "assets") -> str:
+    """Build a join operand for the assets, or targets, that the target with the alias `target` contains."""
+    return f"""LATERAL (
+  SELECT * FROM {table} WHERE workspace_id = {target}.workspace_id
+    AND path >= {target}.path AND path < {target}.path_end ORDER BY path OFFSET 0)"""
+
+
+def containing_sql(row: str) -> str:
+    """Build a join operand for the targets that contain the asset or target with the alias `row`.
+
+    A target contains itself. The one with the greatest `path` is the most specific.
+    """
+    return f"""LATERAL (
+  SELECT found.* FROM unnest(runlane_path_prefixes({row}.path)) AS prefix, LATERAL (
+    SELECT * FROM targets WHERE workspace_id = {row}.workspace_id AND path = prefix OFFSET 0) found
+  OFFSET 0)"""

@@ -1,0 +1,60 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The upkeep of assets and summaries when targets overlap, such as a domain and one of its subdomains."""
+
+from collections.abc import Collection
+from typing import Final
+from uuid import UUID
+
+from runlane.db import locks, query
+from runlane.db.connection import Connection
+from runlane.db.containment import contained_sql, containing_sql
+
+_HAND_OVER: Final = f"""
+UPDATE assets SET target_id = heir.id
+FROM targets t, {contained_sql("t")} a,
+  LATERAL (SELECT o.id FROM {containing_sql("a")} o WHERE o.id <> t.id ORDER BY o.path LIMIT 1) heir
+WHERE t.workspace_id = $1 AND t.id = $2 AND assets.id = a.id
+"""
+
+_REQUEST_RECOUNT: Final = f"""
+WITH target AS (
+  SELECT t.* FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
+  JOIN targets t ON t.workspace_id = e.workspace_id AND t.id = e.id
+)
+INSERT INTO target_summaries AS s (workspace_id, target_id)
+SELECT o.workspace_id, o.id FROM target t, {containing_sql("t")} o
+UNION
+SELECT o.workspace_id, o.id FROM target t, {contained_sql("t", "targets")} o
+UNION
+SELECT o.workspace_id, o.id FROM unnest($3::uuid[], $4::uuid[]) AS e (workspace_id, id)
+JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
+CROSS JOIN {containing_sql("a")} o
+ORDER BY 1, 2
+ON CONFLICT (workspace_id, target_id) DO UPDATE SET
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
+"""
+
+
+async def lock_for_addition(conn: Connection, workspace_id: UUID) -> None:
+    """Keep targets from being deleted or moved, which would hide assets that a new target contains."""
+    await locks.lock_shared(conn, f"targets/{workspace_id}")
+
+
+async def lock_for_removal(conn: Connection, workspace_id: UUID, target_id: UUID) -> None:
+    """Wait for new targets and for merges into the target's inventory. Call this before locking any row."""
+    await locks.lock(conn, f"targets/{workspace_id}")
+    await locks.lock_inventory(conn, [target_id])
+
+
+async def hand_over_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
+    """Assign each of a target's assets to another target that contains it, if any. Return how many."""
+    return await query.execute(conn, _HAND_OVER, workspace_id, target_id)
+
+
+async def request_recount(
+    conn: Connection, targets: Collection[tuple[UUID, UUID]], assets: Collection[tuple[UUID, UUID]] = ()
+) -> None:
+    """Mark as stale the summaries of all targets that overlap these `(workspace ID, ID)` pairs."""
+    if targets or assets:
+        columns = ([pair[side] for pair in pairs] for pairs in (targets, assets) for side in (0, 1))
+        await conn.execute(_REQUEST_RECOUNT, *columns)
