@@ -48,10 +48,17 @@ LISTS: Final = {
     "/jobs?run={run_id}": "-created_at",
     "/jobs?status=failed": "-created_at",
     "/jobs?status=pending": "-created_at",
-    "/findings": "-severity",
-    "/findings?status=open,confirmed": "-severity",
-    "/findings?severity=critical": "-severity",
-    "/findings?run={run_id}": "-severity",
+    "/findings?view=groups": "-risk",
+    "/findings?view=groups&assignee=me": "-risk",
+    "/findings?view=list": "-risk",
+    "/findings?group=Upgrade": "-risk",
+    **{
+        f"/findings?view=list&{filters}": "-risk"
+        for filters in (
+            "status=false_positive", "severity=critical", "severity=high,critical", "assignee=me",
+            "overdue=true", "exploited=true", "since=7d", "project=bench", "search=bench", "run={run_id}",
+        )
+    },
     "/findings?sort=-created_at": "-created_at",
     "/exposures": "-priority",
     "/inventory": "-created_at",
@@ -69,8 +76,8 @@ LISTS: Final = {
     "/notifications": "-created_at",
     "/integrations/{integration_id}": "-created_at",
     "/audit": "-recorded_at",
-}
-"""Each list and its order. Filters match at least a fifth of the rows, or the 160 unfinished runs or jobs."""
+}  # fmt: skip
+"""Each list and its order. Filters match at least a tenth of the rows, or the 160 unfinished runs or jobs."""
 
 # Row n of every table has the same id, so that rows can refer to each other without joins.
 _ROWS: Final = """
@@ -101,10 +108,16 @@ INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
 SELECT workspace, id, 'nginx', at, at FROM rows;
 INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen)
 SELECT workspace, id, 'https://' || host, digest, at, at FROM rows;
+INSERT INTO projects (id, workspace_id, name) SELECT id, workspace, 'bench' FROM rows WHERE n = 1;
+INSERT INTO project_assets (workspace_id, project_id, asset_id) SELECT workspace, first, id FROM rows;
+ALTER TABLE vulnerabilities ENABLE ALWAYS TRIGGER count_on_insert;
 INSERT INTO vulnerabilities (id, workspace_id, asset_id, service_id, check_id, name, severity, fingerprint,
-                             status, first_seen, last_seen)
-SELECT id, workspace, id, id, 'bench', 'Finding', severity, digest,
-       CASE WHEN n % 4 = 0 THEN 'open' ELSE 'false_positive' END, at, at
+                             status, upgrade, verdict, is_exploited, assignee_id, due_on, first_seen,
+                             last_seen)
+SELECT id, workspace, id, id, 'check-' || n % 215, 'Finding', severity, digest,
+       CASE WHEN n % 4 = 0 THEN 'false_positive' ELSE 'open' END,
+       CASE WHEN n % 7 = 0 THEN 'Upgrade' END, CASE WHEN n % 7 = 0 THEN 'affected' END, n % 7 = 0,
+       (SELECT id FROM members WHERE n % 3 = 0), CASE WHEN n % 3 = 0 THEN current_date - 2 END, at, at
 FROM rows;
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
 SELECT workspace, first, id, id, 'finding', true, at FROM rows;

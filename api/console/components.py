@@ -22,7 +22,8 @@ _STATUSES: dict[Tone, str] = {
     "good": "completed done online ok active resolved delivered redriven ran passed agreed valid ingested",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale "
     "returned disputed open expiring",
-    "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue",
+    "bad": "exploited "
+    "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue",
     "off": "expired cancelled skipped revoked disabled false_positive gone closed deleted excluded",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
@@ -38,6 +39,7 @@ _SYMBOLS = {
     "affected": "▲",
     "disputed": "?",
     "overdue": "!",
+    "exploited": "▲",
     "new": "+",
     "unread": "★",
     "excluded": "⊘",
@@ -218,6 +220,13 @@ class Text(Block):
     title: str
     value: object
     is_prose: bool = False
+
+
+@dataclass(frozen=True)
+class Timeline(Block):
+    """A page section that lists what happened: the time, the actor if any, a summary and a comment."""
+
+    entries: Sequence[tuple[datetime, str | None, str, str | None]]
 
 
 @dataclass(frozen=True)

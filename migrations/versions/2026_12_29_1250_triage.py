@@ -36,7 +36,7 @@ ALTER TABLE vulnerabilities
   ADD COLUMN risk integer NOT NULL GENERATED ALWAYS AS (
     (status IN ('open', 'confirmed'))::int * 10000000 + (verdict IS DISTINCT FROM 'possible')::int * 2000000
     + is_exploited::int * 1000000 + {RANK} * 100000 + (coalesce(epss_score, 0) * 10000)::int) STORED;
-CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id);
+CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
 CREATE INDEX vulnerabilities_by_group ON vulnerabilities (group_key, workspace_id, risk, id);
 CREATE INDEX vulnerabilities_observed ON vulnerabilities (observed_id);

@@ -1,91 +1,211 @@
-"""Console pages for vulnerability findings, their evidence and their triage."""
+"""Console pages for the triage queue, and for a finding's evidence and timeline."""
 
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
 
 from api.console.components import (
-    STATUS,
     Column,
     ExternalLink,
     Facts,
     Filters,
+    Lines,
     Link,
     Mono,
     Notice,
     Pager,
     Row,
     Severity,
+    SeverityCounts,
     Status,
     Table,
     Text,
+    Timeline,
     View,
     id_link,
     run_tabs,
 )
-from api.console.formatting import absolute_time, plural, with_query
-from api.console.forms import IDS, REASON, Done, Field, Form, get_selection, report_bulk
-from api.console.routing import Context, action, page
+from api.console.formatting import plural, sentence, with_query
+from api.console.routing import Context, page
+from api.dependencies import PageQuery
 from api.inventory import routes as rest
-from api.inventory.schemas import BulkTriageRequest, Finding, FindingQuery, TriageRequest
+from api.inventory.schemas import Finding, FindingFilters, FindingGroup, FindingQuery
+from runlane.db.pagination import MAX_LIMIT, PageRequest
+from runlane.projects.service import list_projects
+from runlane.registry.inventory.finding_groups import FindingCounts, count_findings
+from runlane.registry.inventory.queries import UNASSIGNED
+from runlane.registry.inventory.triage import OPEN_STATUSES
 from runlane.workspaces.api_keys import Scope
 
-_MAX_PREVIEWED: Final = 10
+MAX_COUNTED: Final = 1_000
+_EMPTY: Final = "No open findings. New ones appear here while a scan runs."
 
 
-class TriageForm(TriageRequest):
-    ids: list[UUID]
+class QueueQuery(FindingQuery):
+    view: Literal["groups", "list"] | None = None
 
 
 def _title(finding: Finding) -> str:
     return f"{finding.name} ({finding.discriminator})" if finding.discriminator else finding.name
 
 
+def _flags(finding: Finding) -> list[Status]:
+    flags = {"exploited": finding.is_exploited, "overdue": finding.is_overdue}
+    flags |= {name: finding.verdict == name for name in ("possible", "disputed")}
+    return [Status(name) for name, is_set in flags.items() if is_set]
+
+
+def _owner(finding: Finding) -> Lines | None:
+    due = finding.due_on and f"Due on {finding.due_on}"
+    return Lines(finding.assignee or "Unassigned", due) if finding.assignee or due else None
+
+
 FINDING_COLUMNS: Final = (
     Column("Severity", lambda finding: Severity(finding.severity), "xs", sort="severity"),
-    Column("Finding", lambda finding: Link(_title(finding), f"/findings/{finding.id}")),
-    Column("Location", "location"),
-    STATUS,
+    Column(
+        "Finding", lambda finding: Lines(Link(_title(finding), f"/findings/{finding.id}"), finding.location)
+    ),
+    Column(
+        "Status",
+        lambda finding: Lines(Status(finding.status), ", ".join(flag.value for flag in _flags(finding))),
+        "s",
+    ),
+    Column("Assignee", _owner, "m"),
     Column("First seen", "first_seen", "xs", sort="created_at"),
-    Column("Last seen", "last_seen", "xs"),
 )
 
 
 @page("/findings", Scope.INVENTORY_READ, "Findings")
 async def list_findings(context: Context) -> View:
-    query = context.query(FindingQuery)
-    found = await rest.list_findings(
-        context.access, query.model_copy(update={"sort": query.sort or "-severity"})
-    )
-    table = Table(
-        found.items,
-        FINDING_COLUMNS,
-        empty="No open findings. New ones appear here while a scan runs.",
-        bulk=["/findings/triage"],
-    )
-    report = with_query("/report", run=query.run, target=query.target)
+    given: dict[str, object] = {
+        name: values for name, values in context.values.items() if name in FindingFilters.model_fields
+    }
+    context.values = {"status": OPEN_STATUSES, **context.values}
+    access, query = context.access, context.query(QueueQuery)
+    limit = None if query.view == "groups" else MAX_COUNTED
+    counts = await count_findings(access.conn, access.workspace_id, query.resolve(access.principal), limit)
+    prefers_list = counts.is_partial or query.sort or query.group or query.check or query.cve
+    if query.view == "list" or (query.view is None and prefers_list):
+        found = await rest.list_findings(access, query)
+        bulk = ["/findings/triage", "/findings/assign", "/findings/comment"]
+        table = Table(found.items, FINDING_COLUMNS, empty=_EMPTY, bulk=bulk, bulk_all=[_triage_all(given)])
+        cursor, switch = found.next, Link("Group and count", with_query("/findings", **given, view="groups"))
+    else:
+        groups = await rest.list_finding_groups(access, query)
+        table = _group_table(groups.items, given)
+        cursor, switch = groups.next, Link("List each finding", with_query("/findings", **given, view="list"))
     return View(
         "Findings",
-        [Filters(FindingQuery, ["search", "severity", "status"]), table, Pager(found.next)],
-        actions=[report],
+        [await _filters(context, counts), table, Pager(cursor)],
+        badges=[*_totals(counts, given), switch],
+        actions=[with_query("/report", **given | {"status": query.status})],
         tabs=run_tabs(query.run),
     )
+
+
+def _totals(counts: FindingCounts, given: dict[str, object]) -> list[object]:
+    if counts.is_partial:
+        return [f"At least {plural(counts.total, 'finding')}" if counts.total else None]
+    return [
+        plural(counts.total, "finding"),
+        counts.total
+        and "severity" not in given
+        and SeverityCounts(counts.severity, with_query("/findings", **given)),
+        *(
+            Link(f"{count:,} {name}", with_query("/findings", **given | {name: "true"}))
+            for name, count in (("exploited", counts.exploited), ("overdue", counts.overdue))
+            if count
+        ),
+    ]
+
+
+async def _filters(context: Context, counts: FindingCounts) -> Filters:
+    access = context.access
+    projects = (await list_projects(access.conn, access.workspace_id, PageRequest(MAX_LIMIT))).items
+    return Filters(
+        QueueQuery,
+        [
+            "search",
+            "host",
+            "severity",
+            "status",
+            "assignee",
+            "since",
+            "kind",
+            *(["project"] if projects else []),
+        ],
+        {"since": "New since"},
+        choices={
+            "assignee": {
+                "me": "Me",
+                **{name: name for name in sorted(counts.assignee)},
+                UNASSIGNED: "Nobody",
+            },
+            "since": {"24h": "24 hours ago", "7d": "7 days ago", "30d": "30 days ago"},
+            "project": {each.name: each.name for each in projects},
+        },
+        counts={
+            "severity": counts.severity,
+            "status": counts.status,
+            "kind": counts.kind,
+            "assignee": counts.assignee | {"me": counts.assignee.get(access.principal.name, 0)},
+        },
+        is_partial=counts.is_partial,
+    )
+
+
+def _triage_all(filters: dict[str, object]) -> str:
+    return with_query("/findings/triage-all", matching=with_query("", **filters) or None)
+
+
+def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
+    def describe(group: FindingGroup) -> Lines:
+        if group.findings == 1:
+            return Lines(Link(group.title, f"/findings/{group.worst.id}"), group.worst.location)
+        path = with_query("/findings", **given | {"group": group.key})
+        return Lines(Link(group.title, path), f"{group.worst.location} and {group.findings - 1:,} more")
+
+    def notes(group: FindingGroup) -> list[object]:
+        worst = group.worst
+        counts = {
+            "exploited": group.exploited,
+            "overdue": group.overdue,
+            "assigned": group.findings - group.unassigned,
+        }
+        return [
+            *([Status(worst.status)] if worst.status not in OPEN_STATUSES else []),
+            *([Status("possible")] if worst.verdict == "possible" else []),
+            *(f"{count:,} {name}" for name, count in counts.items() if count),
+        ]
+
+    columns = [
+        Column("Severity", lambda group: Severity(group.worst.severity), "xs"),
+        Column("Check or upgrade", describe),
+        Column("Findings", "findings", "xs"),
+        Column("Notes", notes, "m"),
+    ]
+    return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
 
 
 @page("/findings/{finding_id:uuid}", Scope.INVENTORY_READ)
 async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
+    timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
     facts = {
-        "Location": Mono(finding.matched_at or finding.location),
         "Asset": Link(finding.host, f"/inventory/assets/{finding.asset_id}"),
         "Service": finding.service_id
         and Link(f"{finding.port}/{finding.protocol}", f"/inventory/services/{finding.service_id}"),
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),
         "Tool": finding.tool_id,
         "CVE": [Link(cve, with_query("/findings", cve=cve)) for cve in finding.cve],
-        "Wiki": [
+        "Advisories": [
             Link(each.title or each.subject, with_query("/advisories/article", subject=each.subject))
             for each in finding.advisories
         ],
+        "Software": finding.product and f"{finding.product} {finding.version}",
+        "Fixed in": finding.fixed_in,
+        "Upgrade": finding.upgrade
+        and Link(finding.upgrade, with_query("/findings", group=finding.group_key)),
+        "Reported severity": finding.severity_override and Severity(finding.reported_severity),
         "CWE": finding.cwe,
         "CVSS": [value for value in (finding.cvss_score, finding.cvss_vector) if value is not None],
         "EPSS": finding.epss_score,
@@ -97,50 +217,31 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Found by run": id_link("/runs", finding.run_id),
         "References": [ExternalLink(url) for url in finding.reference_urls],
     }
-    triage = finding.triage
     advice = [
-        Text("Description", finding.description, is_prose=True),
         Text("Remediation", finding.remediation, is_prose=True),
+        Text("Description", finding.description, is_prose=True),
     ]
     match_columns = [Column("Location", lambda match: Mono(match.matched_at)), Column("Evidence", "evidence")]
+    entries = [(each.created_at, each.actor, each.summary, each.comment) for each in timeline.items]
     blocks = [
-        Notice(triage and f"Triaged by {triage.by} on {absolute_time(triage.at)}: {triage.reason}"),
-        Facts(facts),
-        Row(advice) if finding.description or finding.remediation else None,
+        Notice(Mono(finding.matched_at or finding.location)),
         Text("Evidence", finding.evidence),
+        Row(advice) if finding.description or finding.remediation else None,
         Text("How to reproduce", finding.reproduction),
         Table(finding.matches, match_columns, title="Matches", wrap=True) if finding.matches[1:] else None,
+        Timeline(entries if timeline.next else [*entries, (finding.first_seen, None, "First seen.", None)]),
+        Pager(timeline.next),
+        Facts(facts),
     ]
+    plans = {
+        "accepted until": finding.accepted_until,
+        "assigned to": finding.assignee,
+        "due on": finding.due_on,
+    }
+    plan = ", ".join(f"{label} {value}" for label, value in plans.items() if value)
     return View(
         _title(finding),
         blocks,
-        badges=[Severity(finding.severity), Status(finding.status)],
-        actions=[f"/findings/triage?ids={finding_id}"],
-    )
-
-
-@action("/findings/triage", Scope.INVENTORY_WRITE, "Triage", "primary")
-async def triage_findings(context: Context) -> Form:
-    ids = get_selection(context.values)
-    findings = [await rest.get_finding(context.access, finding_id) for finding_id in ids[:_MAX_PREVIEWED]]
-
-    async def submit(body: TriageForm) -> Done:
-        result = await rest.triage_findings(
-            context.access, BulkTriageRequest(findings=ids, status=body.status, reason=body.reason)
-        )
-        return report_bulk("Updated", result.changed, len(ids), "finding", "changed")
-
-    columns = [
-        Column("Severity", lambda finding: Severity(finding.severity), "xs"),
-        Column("Finding", _title),
-        Column("Location", "location"),
-    ]
-    preview = Table(findings, columns, title=f"First {len(findings)}" if len(ids) > len(findings) else "")
-    text = f"Set the status of {plural(len(ids), 'finding')}. Resolved ones reopen if they are seen again."
-    return Form(
-        text,
-        submit,
-        model=TriageForm,
-        fields=[IDS, Field("status"), REASON],
-        preview=preview if context.can(Scope.INVENTORY_READ) else None,
+        badges=[Severity(finding.severity), Status(finding.status), *_flags(finding), sentence(plan)],
+        actions=[f"/findings/{name}?ids={finding_id}" for name in ("comment", "assign", "triage")],
     )

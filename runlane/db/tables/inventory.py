@@ -146,12 +146,13 @@ technologies = table(
 )
 
 _RANK = "array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))"
-_OBSERVED = "CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id END"
+_OBSERVED = "CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id ELSE NULL END"
 OPEN_RISK = 10_000_000
 _RISK = (
-    f"(status IN ('open', 'confirmed'))::int * {OPEN_RISK}"
+    f"(status = ANY (ARRAY['open', 'confirmed']))::int * {OPEN_RISK}"
     " + (verdict IS DISTINCT FROM 'possible')::int * 2000000"
-    f" + is_exploited::int * 1000000 + {_RANK} * 100000 + (coalesce(epss_score, 0) * 10000)::int"
+    f" + is_exploited::int * 1000000 + {_RANK} * 100000"
+    " + (coalesce(epss_score, 0) * 10000)::int"
 )
 
 # A finding on a host, on a service (`port` is set) or at a URL (`url` is set too).
@@ -219,7 +220,7 @@ vulnerabilities = table(
     tenant_fk("service_id", "asset_services", ondelete="SET NULL"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
     tenant_fk("assignee_id", "members", ondelete="SET NULL"),
-    index("vulnerabilities_by_risk", "workspace_id, risk, id"),
+    index("vulnerabilities_by_risk", "workspace_id, risk, id, severity_rank"),
     index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
     index("vulnerabilities_by_group", "group_key, workspace_id, risk, id"),
     index("vulnerabilities_observed", "observed_id"),

@@ -82,7 +82,7 @@ async def visit_states(page: Page, root: str) -> AsyncIterator[str]:
     await page.locator("#action button").click()
     await expect(page.locator("#flash")).to_be_visible()
     yield "confirmation"
-    await page.goto(f"{root}/findings?severity=critical,high,medium,low,info")
+    await page.goto(f"{root}/findings?view=list&severity=critical,high,medium,low,info")
     await page.locator("#select-all").check()
     yield "selected rows"
     await page.locator("summary").first.click()

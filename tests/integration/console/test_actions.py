@@ -25,8 +25,19 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     (
         "/findings/triage?ids={finding_id}&ids={other_finding_id}&_back=/findings/{finding_id}",
         {"status": "false_positive", "reason": "Decoy"},
-        f"False positive Triage Triaged by {MEMBER}",
+        "Marked as false positive. Decoy",
     ),
+    (
+        "/findings/assign?ids={finding_id}&_back=/findings/{finding_id}",
+        {"assignee": MEMBER},
+        f"Assigned to {MEMBER}",
+    ),
+    (
+        "/findings/comment?ids={finding_id}&_back=/findings/{finding_id}",
+        {"comment": "Asked"},
+        "Commented. Asked",
+    ),
+    ("/findings/triage-all", {"due_on": "2020-01-01"}, " overdue"),
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test Domain blue"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     ("/inventory/assets/{idle_asset_id}/delete", {}, "not 127.8.0.9"),

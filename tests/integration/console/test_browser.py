@@ -96,10 +96,11 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     assert await page.evaluate("window.isSamePage")
 
     await press(tab.find("Findings"))
+    await press(tab.find("List each finding"))
     for name in ("Environment file", "Git repository"):
         await press(tab.row(name).get_by_role("checkbox"), "Space")
     await press(tab.find("Triage"))
-    await expect(page.locator("dialog")).to_contain_text("Set the status of 2 findings")
+    await expect(page.locator("dialog")).to_contain_text("Set the status or severity of 2 findings")
     await press(page.locator("#field-status"), "f")
     await press(page.locator("#field-reason"), "x")
     await keyboard.press("Enter")

@@ -2,11 +2,13 @@
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from typing import Any
 from uuid import UUID
 
 import pytest
 import pytest_asyncio
 
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
 from runlane.knowledge import truth
 from runlane.projects import membership
@@ -126,16 +128,26 @@ async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) ->
 async def test_triage_reads_the_findings_at_most_twice(
     pool: Pool, database: Database, planner: Mapping[str, str], new: UUID
 ) -> None:
-    args = (new, await choose(pool, new, "vulnerabilities"), triage.FindingStatus.ACCEPTED, "user", "reason")
+    ids = await choose(pool, new, "vulnerabilities")
 
     # Row-level security adds a workspace condition, which affects the plan.
     async with (
         await open_pool(database.api, size=1, name="test", planner=planner) as api_pool,
         workspace_transaction(api_pool, new) as conn,
     ):
-        discarded = await count_discarded_rows(conn, triage._SET_STATUS, *args)
+        logged: list[Any] = []
+        with conn.query_logger(logged.append):
+            await triage.update_findings(
+                conn, new, ids, {"status": triage.FindingStatus.ACCEPTED}, AuditContext()
+            )
+        locked, updated = [
+            await count_discarded_rows(conn, each.query, *each.args)
+            for each in logged
+            if " vulnerabilities" in each.query
+        ]
+        await conn.execute("ROLLBACK AND CHAIN")
 
-    assert discarded <= 2 * ROWS
+    assert locked + updated <= 2 * ROWS
 
 
 async def test_staleness_reads_only_the_chosen_slots(pool: Pool, new: UUID) -> None:

@@ -17,7 +17,7 @@ from runlane.tools import Category
 from runlane.workspaces.members import save_member
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
-from tests.support.console.client import MEMBER, text_of
+from tests.support.console.client import MEMBER, links_of, signed_in, text_of
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
 
@@ -27,9 +27,9 @@ UPGRADE = "Upgrade nginx 1.18.0 to 1.26.2"
 BY_RISK = ["exploited", "env", "env", "likely", "unlikely", "hsts", "backported"]
 INSERT = """
 INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, epss_score, verdict, upgrade,
-                             is_exploited, fingerprint, first_seen, last_seen)
+                             is_exploited, evidence, fingerprint, first_seen, last_seen)
 SELECT $1, a.id, name, name, severity, epss, verdict, upgrade, name IN ('exploited', 'backported'),
-       sha256((host || name)::bytea), now() - make_interval(days => age), now()
+       'Seen', sha256((host || name)::bytea), now() - make_interval(days => age), now()
 FROM (VALUES ('app', 'likely', 'high', 0.9, 'affected', $2, 0),
              ('app', 'unlikely', 'high', 0.1, 'affected', $2, 0),
              ('app', 'exploited', 'medium', 0.5, 'affected', $2, 0),
@@ -319,3 +319,35 @@ async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path
         for command, expected in steps.items():
             result = await terminal.run(*command.split())
             assert expected in result.out + result.err, command
+
+
+async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue, api: ApiHarness) -> None:
+    async with signed_in(api, queue.caller.workspace_id) as console:
+        groups = await console.open("/findings")
+        upgrade = await console.open(links_of(groups, "tbody a")[0])
+        form = links_of(upgrade, "#bulk a")[0]
+        await console.submit(form, {"assignee": MEMBER})
+        mine = await console.open("/findings?assignee=me")
+        report = await console.submit(links_of(mine, ".heading .actions a")[0], {"format": "json"})
+        await console.submit(form, {"accepted_until": "2999-01-01", "reason": "Later", "assignee": "none"})
+        detail = await console.open(links_of(upgrade, "tbody a")[0])
+
+    assert "7 findings" in text_of(groups)
+    assert "Critical (3)" in text_of(groups, ".filters")
+    assert [each["upgrade"] for each in report.json()["findings"]] == [UPGRADE] * 3
+    assert await queue.checks() == ["env", "env", "hsts", "backported"]
+    assert text_of(detail, "main h2").startswith("Evidence")
+    assert "Accepted until 2999-01-01. Unassigned. Later" in text_of(detail, ".timeline")
+
+
+async def test_console_asks_again_if_more_findings_match_than_it_showed(
+    queue: Queue, api: ApiHarness
+) -> None:
+    async with signed_in(api, queue.caller.workspace_id) as console:
+        form = await console.open("/findings/triage-all?matching=severity%3Dlow")
+        await queue.change("likely", severity_override="low", reason="Internal")
+        refused = await console.submit(form, {"status": "false_positive", "reason": "Noise"})
+        assert (refused.status_code, await queue.checks("severity=low")) == (409, ["likely", "hsts"])
+        await console.submit(refused)
+
+    assert await queue.checks("severity=low") == []

@@ -9,7 +9,8 @@ CONTENT: Final = {
     "/": "2 work items failed",
     "/account": "Permission group operators",
     "/notifications": "Critical: Environment file exposed",
-    "/findings": "Last seen Critical Environment file exposed",
+    "/findings": "Notes Critical Environment file exposed",
+    "/findings?view=list": "First seen Critical Environment file exposed",
     "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",
     "/inventory": "shop.acme.test 127.9.0.2",
     "/inventory/services": "ssh OpenSSH 9.2p1",
@@ -57,6 +58,8 @@ SELECTIONS: Final = {
     "/dead-letters/purge": "letter_id",
     "/notifications/read": "notification_id",
     "/findings/triage": "finding_id",
+    "/findings/assign": "finding_id",
+    "/findings/comment": "finding_id",
 }
 """The row to select for each bulk action."""
 
