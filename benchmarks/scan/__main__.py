@@ -143,7 +143,7 @@ def compare_on_networks(folder: Path) -> tuple[list[dict[str, object]], list[Bou
     cases = (
         ("A /24 that drops packets", len(_DARK_HOSTS), ["127.23.0.0/24"]),
         ("A host that allows 20 SYNs a second", len(_OPEN_PORTS[_LIMITED]), [_LIMITED]),
-        (f"{SHARED_NAMES:,} names of one address", SHARED_NAMES, [ZONE, "--exclude", f"ns1.{ZONE}"]),
+        (f"{SHARED_NAMES:,} names of one address, and their DNS server", SHARED_NAMES + 1, [ZONE]),
         ("All ports of a filtered host", len(_OPEN_PORTS[_FILTERED]), [_FILTERED, "--ports", "1-65535"]),
     )
     with start_runlane(folder):
