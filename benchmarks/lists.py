@@ -65,6 +65,7 @@ LISTS: Final = {
     "/inventory?sort=value": "value",
     "/inventory/services": "-created_at",
     "/inventory/services?port=443": "-created_at",
+    "/inventory/certificates": "certificate_expiry",
     "/inventory/urls": "-created_at",
     "/screenshots": "-created_at",
     "/advisories": "-subject",
@@ -102,8 +103,10 @@ SELECT id, workspace, first, 'a', 'noop', 'probe', 'bench', id, id, jsonb_build_
 FROM rows;
 INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen)
 SELECT id, workspace, id, host, at, at FROM rows;
-INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen)
-SELECT id, workspace, id, CASE WHEN n % 4 = 0 THEN 443 ELSE 80 END, 'tcp', at, at FROM rows;
+INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen, tls)
+SELECT id, workspace, id, CASE WHEN n % 4 = 0 THEN 443 ELSE 80 END, 'tcp', at, at,
+       jsonb_build_object('not_after', at)
+FROM rows;
 INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
 SELECT workspace, id, 'nginx', at, at FROM rows;
 INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen)
@@ -119,8 +122,9 @@ SELECT id, workspace, id, id, 'check-' || n % 215, 'Finding', severity, digest,
        CASE WHEN n % 7 = 0 THEN 'Upgrade' END, CASE WHEN n % 7 = 0 THEN 'affected' END, n % 7 = 0,
        (SELECT id FROM members WHERE n % 3 = 0), CASE WHEN n % 3 = 0 THEN current_date - 2 END, at, at
 FROM rows;
-INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
-SELECT workspace, first, id, id, 'finding', true, at FROM rows;
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at,
+                              attributes)
+SELECT workspace, first, id, id, 'finding', true, at, jsonb_build_object('severity', severity) FROM rows;
 INSERT INTO screenshots (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256, width,
                          height, observed_at)
 SELECT workspace, first, id, id, 'https://' || host, host, 1, digest, 1, 1, at FROM rows;

@@ -19,12 +19,12 @@ Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing",
-    "good": "completed done online ok active resolved delivered redriven ran passed agreed valid ingested",
-    "warn": "paused draining lagging timed_out lost missed blocking retry stale "
-    "returned disputed open expiring",
-    "bad": "exploited "
-    "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue",
-    "off": "expired cancelled skipped revoked disabled false_positive gone closed deleted excluded",
+    "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested",
+    "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
+    "expiring",
+    "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
+    "expired exploited",
+    "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
 _SYMBOLS = {
@@ -37,9 +37,9 @@ _SYMBOLS = {
     "open": "●",
     "confirmed": "◆",
     "affected": "▲",
+    "exploited": "▲",
     "disputed": "?",
     "overdue": "!",
-    "exploited": "▲",
     "new": "+",
     "unread": "★",
     "excluded": "⊘",
@@ -230,20 +230,6 @@ class Timeline(Block):
 
 
 @dataclass(frozen=True)
-class Article(Block):
-    """A page section that shows Markdown text, limited to headings, lists and inline code."""
-
-    markdown: str
-
-    @property
-    def html(self) -> Markup:
-        from markdown_it import MarkdownIt
-
-        parser = MarkdownIt("zero").enable(["heading", "list", "backticks", "escape"])
-        return Markup(parser.render(self.markdown))  # noqa: S704  # These rules escape all text.
-
-
-@dataclass(frozen=True)
 class QrCode(Block):
     text: str
     caption: str
@@ -263,6 +249,13 @@ class Notice(Block):
 
 
 @dataclass(frozen=True)
+class Alerts(Block):
+    """A compact list of problems that need attention."""
+
+    problems: Sequence[tuple[Status, Link]]
+
+
+@dataclass(frozen=True)
 class Stat:
     label: object
     value: int
@@ -276,10 +269,14 @@ class Stats(Block):
 
 @dataclass(frozen=True)
 class Chart(Block):
-    """A page section that shows a bar chart, with one labeled bar per value."""
+    """A page section that shows a bar chart, with one labeled bar per point, stacked by severity."""
 
     title: str
-    points: Mapping[str, int]
+    points: Mapping[str, Mapping[str, int]]
+
+    @property
+    def totals(self) -> list[int]:
+        return [sum(point.values()) for point in self.points.values()]
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ import orjson
 _INVISIBLE: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
 )
-_ACRONYMS: Final = frozenset({"api", "cidr", "cve", "id", "ip", "ok", "tls", "url"})
+_ACRONYMS: Final = frozenset({"api", "cidr", "cve", "cvss", "id", "ip", "ok", "tls", "url"})
 _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 

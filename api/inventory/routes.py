@@ -78,7 +78,10 @@ async def delete_asset(
 
 @router.get("/services", responses=problems(NotFound))
 async def list_services(access: ReadInventory, query: InventoryParams) -> PageOf[Service]:
-    """List open ports and their services. Sort by `created_at`, `last_seen` or `port`."""
+    """List open ports and their services. Sort by `created_at`, `last_seen` or `port`.
+
+    Sorting by `certificate_expiry` lists only the services that have a TLS certificate.
+    """
     page = await queries.list_services(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Service].model_validate(page, from_attributes=True)
 

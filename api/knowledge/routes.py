@@ -65,7 +65,7 @@ async def _require_writer(principal: Annotated[Principal, caller_with(Scope.KNOW
     return principal
 
 
-async def _add(access: Access, new: NewSource) -> SourceRow:
+async def store_source(access: Access, new: NewSource) -> SourceRow:
     source_id = await service.add_source(await _lock(access), new, access.audit_context(None))
     return await get_source(access, source_id)
 
@@ -120,7 +120,7 @@ async def upload_source(
 
     It is processed in the background. Poll the returned source until its status is no longer `processing`.
     """
-    return await _add(access, query.to_source(await request.body()))
+    return await store_source(access, query.to_source(await request.body()))
 
 
 @router.post("/knowledge/sources", status_code=202, responses=problems(Conflict))
@@ -133,7 +133,7 @@ async def add_source(access: WriteKnowledge, body: SourceRequest, resources: App
         )
     except ForbiddenEndpoint as error:
         raise Invalid(str(error), code="knowledge.uri", fields={"uri": str(error)}) from error
-    return await _add(access, body.to_source(None))
+    return await store_source(access, body.to_source(None))
 
 
 @router.get("/knowledge/sources")

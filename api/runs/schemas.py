@@ -38,7 +38,9 @@ class NewRun(RequestModel):
     targets: TargetIds = Field(default_factory=list)
     groups: GroupNames = Field(default_factory=list)
     tags: TagNames = Field(default_factory=list)
-    name: Name | None = Field(None, description="A display name. Defaults to the definition's name.")
+    name: Name | None = Field(
+        None, description="Defaults to the name of a custom definition, or of a target."
+    )
     priority: Priority = Priority.NORMAL
     config: StepOptions = Field(default_factory=dict)
     exclude: list[Annotated[Printable, Field(max_length=255)]] = Field(

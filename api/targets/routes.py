@@ -31,7 +31,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.events import EVENT_CATALOG
 from runlane.registry.targets import groups, service
-from runlane.registry.targets.service import ImportRequest, TagUpdate, TargetFilter
+from runlane.registry.targets.service import ImportRequest, TagUpdate
 
 router = create_router("targets")
 
@@ -41,8 +41,7 @@ TargetId = Annotated[UUID, Path(description="The target's ID.")]
 @router.get("/targets", responses=problems(NotFound))
 async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
     """List targets, sorted by `created_at` or `value`."""
-    filters = TargetFilter(query.value, query.tag, query.network)
-    page = await service.list_targets(access.conn, access.workspace_id, filters, query.page)
+    page = await service.list_targets(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Target].model_validate(page)
 
 

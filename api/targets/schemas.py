@@ -18,6 +18,7 @@ from api.schemas import (
     TagNames,
     TargetIds,
 )
+from runlane.registry.targets.service import TargetFilter
 from runlane.tools.targets import FileFormat
 
 
@@ -73,6 +74,11 @@ class TargetQuery(PageQuery):
     value: Printable | None = Field(None, max_length=253, description="Match this exact normalized value.")
     tag: list[TagName] = Field(default=[], max_length=20, description="Require this tag. Repeatable.")
     network: Printable | None = Field(None, max_length=100, description="An internal network's name or ID.")
+    search: Printable | None = Field(None, max_length=253, description="Part of the value.")
+
+    @property
+    def filters(self) -> TargetFilter:
+        return TargetFilter(self.value, self.tag, self.network, self.search)
 
 
 class MoveTargetRequest(ReasonRequest):

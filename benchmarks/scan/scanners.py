@@ -16,7 +16,7 @@ from benchmarks.scan.hosts import NETWORK
 from benchmarks.scan.scoring import Finding, ScanResults
 from runlane.tools.products import normalize_service
 
-_RUNLANE: Final = str(Path(sys.executable).with_name("runlane"))
+RUNLANE: Final = str(Path(sys.executable).with_name("runlane"))
 _DESCRIPTIVE_SCRIPTS: Final = re.compile(
     "http-(title|server-header|robots|methods|auth|open-proxy)|fingerprint-strings|mysql-info|smtp-commands"
 )
@@ -31,9 +31,9 @@ def start_runlane(folder: Path) -> Iterator[None]:
     """Run a new installation in the folder."""
     log_path = folder / "runlane.log"
     with log_path.open("wb") as log:
-        process = subprocess.Popen([_RUNLANE, "up", "--allow", NETWORK], cwd=folder, stdout=log, stderr=log)
+        process = subprocess.Popen([RUNLANE, "up", "--allow", NETWORK], cwd=folder, stdout=log, stderr=log)
     try:
-        command = [_RUNLANE, "worker", "list"]
+        command = [RUNLANE, "worker", "list"]
         while b"online" not in subprocess.run(command, cwd=folder, capture_output=True, check=False).stdout:
             if process.poll() is not None:
                 raise RuntimeError(f"Runlane did not start:\n{log_path.read_text()}")
@@ -46,7 +46,7 @@ def start_runlane(folder: Path) -> Iterator[None]:
 
 
 def run_runlane(folder: Path, *arguments: str) -> ScanResults:
-    report = json.loads(_read_output([_RUNLANE, "scan", "--json", *arguments], folder))
+    report = json.loads(_read_output([RUNLANE, "scan", "--json", *arguments], folder))
     return ScanResults(
         {
             (row["host"], row["port"]): row["service"]

@@ -268,7 +268,7 @@ SELECT t.id AS target_id, t.value, {_COLUMNS}, s.scanned_at, s.refreshed_at,
 FROM targets t
 LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
 LEFT JOIN job_histories h ON h.workspace_id = s.workspace_id AND h.id = s.last_run_id
-WHERE t.workspace_id = $1 AND t.id = $2 AND t.deleted_at IS NULL
+WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.deleted_at IS NULL
 """
 
 _TOTALS: Final = ", ".join(
@@ -289,8 +289,16 @@ WHERE t.workspace_id = $1
 
 async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetSummaryRow:
     """Return a target's summary, or raise `target.not_found`."""
-    summary = await query.fetch_optional(conn, _TARGET_SUMMARY, TargetSummaryRow, workspace_id, target_id)
+    summary = (await get_target_summaries(conn, workspace_id, [target_id])).get(target_id)
     return require_found(summary, "target", target_id, "List targets with `runlane target list`.")
+
+
+async def get_target_summaries(
+    conn: Connection, workspace_id: UUID, target_ids: Collection[UUID]
+) -> dict[UUID, TargetSummaryRow]:
+    """Return summaries by target id. Deleted and unknown targets are omitted."""
+    rows = await query.fetch_all(conn, _TARGET_SUMMARY, TargetSummaryRow, workspace_id, target_ids)
+    return {row.target_id: row for row in rows}
 
 
 async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:

@@ -1,21 +1,26 @@
 """Console pages for the discovered assets, services, URLs and screenshots."""
 
-from collections.abc import Mapping
-from datetime import datetime
-from typing import Final
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Final, Literal
 from uuid import UUID
 
 from fastapi import Response
 
 from api.console.components import (
     Block,
+    Chips,
     Column,
     ExternalLink,
     Facts,
     Filters,
     Gallery,
+    Lines,
     Link,
+    Notice,
     Pager,
+    SeverityCounts,
     Status,
     Table,
     Text,
@@ -23,26 +28,33 @@ from api.console.components import (
     View,
     run_tabs,
 )
+from api.console.filters import add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.knowledge import load_exposures
 from api.console.pages.targets import link_targets
-from api.console.routing import Context, action, page
-from api.dependencies import PageQuery
+from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import Asset, FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
 from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
+from runlane.registry.inventory import counts, queries
+from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
 
 _SEARCH_FIELDS: Final = ("search", "port", "product", "technology")
 _EMPTY: Final = "Nothing has been found yet. Start a scan to build the inventory."
+EXPIRY_WARNING_DAYS: Final = 30
+
+
+class CertificateQuery(InventoryQuery):
+    sort: Literal["certificate_expiry", "-certificate_expiry"] = "certificate_expiry"
 
 
 def _presence(gone_at: datetime | None, stale_at: datetime | None) -> Status:
-    return Status("gone" if gone_at else "stale" if stale_at else "active")
+    return Status("gone" if gone_at else "stale" if stale_at else "seen")
 
 
 def _endpoint(service: Service) -> str:
@@ -50,7 +62,7 @@ def _endpoint(service: Service) -> str:
 
 
 def _product(service: Service) -> str | None:
-    return f"{service.product} {service.version or ''}" if service.product else service.server
+    return f"{service.product} {service.version or ''}".strip() if service.product else service.server
 
 
 _PRESENCE: Final = Column("Status", lambda entry: _presence(entry.gone_at, entry.stale_at), "xs")
@@ -58,39 +70,135 @@ _SEEN: Final = (
     Column("First seen", "first_seen", "xs", sort="created_at"),
     Column("Last seen", "last_seen", "xs"),
 )
-_SERVICE_COLUMNS: Final = (
-    Column("Status", lambda service: _presence(service.closed_at, service.stale_at), "xs"),
-    Column("Service", lambda service: Link(_endpoint(service), f"/inventory/services/{service.id}")),
-    Column("Protocol", lambda service: service.scheme or service.service, "xs"),
-    Column("Product", _product),
-    Column("Title or banner", lambda service: service.title or service.banner),
-    *_SEEN,
+_SERVICE: Final = Column(
+    "Service", lambda service: Link(_endpoint(service), f"/inventory/services/{service.id}")
 )
 
 
-def _list_view(context: Context, table: Table, cursor: str | None) -> View:
-    filters = {name: values for name, values in context.values.items() if name not in PageQuery.model_fields}
-    paths = {"Assets": "/inventory", "Services": "/inventory/services", "URLs": "/inventory/urls"}
-    tabs = [Link(label, with_query(path, **filters)) for label, path in paths.items()]
-    return View(
-        "Inventory",
-        [Filters(InventoryQuery, [*_SEARCH_FIELDS, "gone"], {"gone": "Include gone"}), table, Pager(cursor)],
-        tabs=run_tabs(context.query(InventoryQuery).run) or tabs,
+def get_expiry(service: Service) -> datetime:
+    """Return when the certificate of a service expires. The service must have one."""
+    return datetime.fromisoformat(str((service.tls or {})["not_after"]))
+
+
+def rate_certificate(service: Service) -> Status:
+    left = get_expiry(service) - datetime.now(UTC)
+    return Status(
+        "expired" if left.days < 0 else "expiring" if left.days < EXPIRY_WARNING_DAYS else "current"
     )
 
 
-@page("/inventory", Scope.INVENTORY_READ, "Inventory")
+CERTIFICATE_COLUMNS: Final = (
+    Column("Status", rate_certificate, "xs"),
+    _SERVICE,
+    Column("Expires", get_expiry, "xs"),
+)
+
+
+async def load_host_columns(context: Context, assets: Sequence[Asset]) -> list[Column]:
+    scope = context.access.conn, context.access.workspace_id, [asset.id for asset in assets]
+    findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
+    excluded = await find_excluded_assets(*scope)
+
+    def link_ports(asset: Asset) -> Chips:
+        return Chips(
+            [Link(str(port), f"/inventory/services?asset={asset.id}&port={port}") for port in ports[asset.id]]
+        )
+
+    return [
+        Column(
+            "Host",
+            lambda row: Lines(Link(row.value, f"/inventory/assets/{row.id}"), row.addresses),
+            sort="value",
+        ),
+        Column(
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?asset={row.id}"), "m"
+        ),
+        Column("Ports", link_ports),
+        Column("Status", lambda row: Status("excluded") if row.id in excluded else _PRESENCE.cell(row), "xs"),
+        *_SEEN,
+    ]
+
+
+async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
+    findings = await counts.count_open(
+        context.access.conn, context.access.workspace_id, [each.asset_id for each in services]
+    )
+
+    def describe_response(service: Service) -> Lines:
+        protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
+        return Lines(
+            _SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or service.banner)))
+        )
+
+    return [
+        Column("Service", describe_response),
+        Column(
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}"), "m"
+        ),
+        Column("Software", _link_software),
+        Column("Status", lambda row: _presence(row.closed_at, row.stale_at), "xs"),
+        _SEEN[0],
+    ]
+
+
+def _link_software(service: Service) -> Chips:
+    names = {name.lower(): name for name in (_product(service), *service.technologies) if name}
+    return Chips(
+        [Link(name, with_query("/inventory/services", search=name[:200])) for name in names.values()]
+    )
+
+
+async def _list_view(
+    context: Context, table: Table, cursor: str | None, counted_by: str | None = None
+) -> View:
+    """Build an inventory page. Its filters count services, once per attribute `counted_by`."""
+    filters = Filters(InventoryQuery, [*_SEARCH_FIELDS, "gone"], {"gone": "Include gone"})
+    if counted_by:
+        filters = await add_counts(
+            context,
+            filters,
+            queries.list_services,
+            counted_by,
+            port=lambda service: [service.port],
+            product=lambda service: [service.product],
+            technology=lambda service: [re.sub(r" \d\S*$", "", name) for name in service.technologies],
+        )
+    tabs = [
+        Link(route.label, with_query(route.path, **get_filters(context, ScopeQuery)))
+        for route in filter(None, map(find_route, NAVIGATION["Inventory"]))
+    ]
+    return View(
+        "Inventory", [filters, table, Pager(cursor)], tabs=run_tabs(context.query(InventoryQuery).run) or tabs
+    )
+
+
+@page("/inventory", Scope.INVENTORY_READ, "Hosts")
 async def list_assets(context: Context) -> View:
     found = await rest.list_assets(context.access, context.query(InventoryQuery))
-    name = Column("Asset", lambda asset: Link(asset.value, f"/inventory/assets/{asset.id}"), sort="value")
-    columns = [_PRESENCE, name, Column("Addresses", "addresses"), *_SEEN]
-    return _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
+    table = Table(found.items, await load_host_columns(context, found.items), empty=_EMPTY)
+    return await _list_view(context, table, found.next, "asset_id")
 
 
 @page("/inventory/services", Scope.INVENTORY_READ, "Services")
 async def list_services(context: Context) -> View:
     found = await rest.list_services(context.access, context.query(InventoryQuery))
-    return _list_view(context, Table(found.items, _SERVICE_COLUMNS, empty=_EMPTY), found.next)
+    table = Table(found.items, await load_service_columns(context, found.items), empty=_EMPTY)
+    return await _list_view(context, table, found.next, "id")
+
+
+@page("/inventory/certificates", Scope.INVENTORY_READ, "Certificates")
+async def list_certificates(context: Context) -> View:
+    found = await rest.list_services(context.access, context.query(CertificateQuery))
+    columns = [
+        *CERTIFICATE_COLUMNS,
+        Column("Subject", lambda row: Lines(row.tls.get("subject_cn"), row.tls.get("san"))),
+        Column(
+            "Issuer", lambda row: "Self-signed" if row.tls.get("self_signed") else row.tls.get("issuer_cn")
+        ),
+    ]
+    return await _list_view(
+        context, Table(found.items, columns, empty="No TLS certificate has been found."), found.next
+    )
 
 
 @page("/inventory/urls", Scope.INVENTORY_READ, "URLs")
@@ -103,7 +211,7 @@ async def list_urls(context: Context) -> View:
         Column("Content type", "content_type", "s"),
         *_SEEN,
     ]
-    return _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
+    return await _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
 
 
 @page("/inventory/assets/{asset_id:uuid}", Scope.INVENTORY_READ)
@@ -120,8 +228,19 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
         "Gone since": asset.gone_at,
     }
     more = Link("All services", f"/inventory/services?asset={asset_id}")
-    table = Table(services.items, _SERVICE_COLUMNS, title="Services", empty="No open ports found.", more=more)
+    table = Table(
+        services.items,
+        await load_service_columns(context, services.items),
+        title="Services",
+        empty="No open ports found.",
+        more=more,
+    )
+    scope = context.access.conn, context.access.workspace_id, [asset_id]
+    is_excluded = asset_id in await find_excluded_assets(*scope)
+    severities = SeverityCounts((await counts.count_open(*scope))[asset_id], f"/findings?asset={asset_id}")
+    warning = Link("An exclusion covers this host, so its results may be out of date.", "/scope")
     blocks = [
+        Notice(warning if is_excluded else None, "warn"),
         Facts(facts),
         table,
         await load_exposures(context, asset=asset_id),
@@ -130,8 +249,15 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     return View(
         asset.value,
         blocks,
-        badges=[_presence(asset.gone_at, asset.stale_at)],
-        actions=[f"/inventory/assets/{asset_id}/delete"],
+        badges=[
+            Status("excluded") if is_excluded else _PRESENCE.cell(asset),
+            severities.counts and severities,
+        ],
+        actions=[
+            f"/inventory/assets/{asset_id}/delete",
+            None if is_excluded else with_query("/scope/exclusions/new", value=asset.value),
+            f"/report?asset={asset_id}",
+        ],
     )
 
 
@@ -162,7 +288,7 @@ async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
     response = service.response
     facts = {
-        "Asset": Link(service.host, f"/inventory/assets/{service.asset_id}"),
+        "Host": Link(service.host, f"/inventory/assets/{service.asset_id}"),
         "Address": service.address,
         "Protocol": service.scheme or service.service,
         "Product": _product(service),

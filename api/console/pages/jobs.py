@@ -24,16 +24,32 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
-from api.console.formatting import as_text, elapsed, humanize, sentence
-from api.console.forms import REASON, Done, Field, Form
+from api.console.filters import (
+    add_counts,
+    confirm_matches,
+    find_matches,
+    get_filters,
+    select_statuses,
+    with_filters,
+)
+from api.console.formatting import as_text, elapsed, humanize, plural, sentence
+from api.console.forms import REASON, Done, Field, Form, parse, report_bulk
 from api.console.routing import Context, Deferred, action, page
 from api.dependencies import JobReader
 from api.jobs import routes as rest
-from api.jobs.schemas import AttemptDetail, Job, JobDiagnosis, JobQuery, RerunJob, ResultQuery
+from api.jobs.schemas import AttemptDetail, CancelJobs, Job, JobDiagnosis, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
+from api.schemas import ReasonRequest
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
+from runlane.registry.runs import queries, rerun
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
+
+_MAX_RETRIED: Final = 1_000
+
+
+class MatchingJobs(JobQuery, ReasonRequest):
+    pass
 
 
 def _subject(job: Job) -> str:
@@ -59,10 +75,23 @@ def rerun_responder(context: Context) -> RerunResponder:
 async def list_jobs(context: Context) -> View:
     query = context.query(JobQuery)
     found = await rest.list_jobs(context.access, query)
-    table = Table(found.items, JOB_COLUMNS, empty="No jobs yet. A scan creates one for each tool and host.")
+    filters = Filters(JobQuery, ["tool", "status", "retried"])
+    filters = await add_counts(
+        context, filters, queries.list_jobs, tool=lambda job: [job.tool_id], status=lambda job: [job.status]
+    )
+    bulk = [
+        "/jobs/retry-all",
+        *(
+            ["/jobs/cancel-all"]
+            if get_filters(context, JobQuery).keys() <= CancelJobs.model_fields.keys()
+            else []
+        ),
+    ]
+    empty = "No jobs yet. A scan creates one for each tool and host."
+    table = Table(found.items, JOB_COLUMNS, empty=empty, bulk_all=with_filters(context, JobQuery, *bulk))
     return View(
         "Jobs",
-        [Filters(JobQuery, ["tool", "category", "status", "retried"]), table, Pager(found.next)],
+        [filters, table, Pager(found.next)],
         tabs=run_tabs(query.run),
     )
 
@@ -152,3 +181,41 @@ async def rerun_job(context: Context, job_id: UUID) -> Form:
 
     fields = [Field("follow", "Also run the dependent steps", ""), REASON]
     return Form(f"Run {job.tool_id} on {_subject(job)} again.", submit, model=RerunJob, fields=fields)
+
+
+@action("/jobs/retry-all", Scope.RUNS_WRITE, "Retry all failed")
+async def retry_matching(context: Context) -> Form:
+    access = context.access
+    failed = await find_matches(context, JobQuery, queries.list_jobs, "failed")
+    ids = await rerun.drop_replaced(access.conn, access.workspace_id, failed)
+
+    async def submit(body: MatchingJobs) -> Done:
+        batch, left = ids[:_MAX_RETRIED], len(ids[_MAX_RETRIED:])
+        results = await rerun.rerun_jobs(
+            access.conn, access.workspace_id, batch, access.audit_context(body.reason)
+        )
+        done = report_bulk("Queued", len(results), len(batch), "job", "repeatable")
+        return Done(f"{done.message} Repeat this for the other {left:,}.") if left else done
+
+    return confirm_matches(context, MatchingJobs, len(ids), "Retry", "failed job", submit)
+
+
+@action("/jobs/cancel-all", Scope.JOBS_WRITE, "Cancel all unfinished", "danger")
+async def cancel_matching(context: Context) -> Form:
+    statuses = select_statuses(context, "pending", "in_progress")
+    requests = [
+        parse(CancelJobs, get_filters(context, JobQuery) | {"status": [status]}) for status in statuses
+    ]
+
+    async def submit(body: MatchingJobs) -> Done:
+        operations = [
+            await rest.cancel_jobs(
+                context.access, each.model_copy(update={"reason": body.reason}), Response()
+            )
+            for each in requests
+        ]
+        more = "" if all(each.finished_at for each in operations) else " The rest follow in the background."
+        return Done(f"Cancelled {plural(sum(each.changed for each in operations), 'job')}.{more}")
+
+    count = len(await find_matches(context, JobQuery, queries.list_jobs, *statuses))
+    return confirm_matches(context, MatchingJobs, count, "Cancel", "unfinished job", submit)

@@ -1,12 +1,10 @@
 """Console pages for services that run a vulnerable version (exposures), and for advisory articles."""
 
-from dataclasses import replace
 from typing import Final
 
 import pydantic
 
 from api.console.components import (
-    Article,
     Column,
     Filters,
     Link,
@@ -21,7 +19,7 @@ from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.routing import Context, page
 from api.knowledge import routes as rest
-from api.knowledge.schemas import Exposure, ExposureQuery, SubjectQuery
+from api.knowledge.schemas import Exposure, ExposureQuery
 from api.schemas import Name, RequestModel
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
@@ -86,44 +84,3 @@ async def list_exposures(context: Context) -> View:
         Pager(found.next),
     ]
     return View("Exposures", blocks)
-
-
-@page("/advisories", Scope.KNOWLEDGE_READ, "Advisories")
-async def list_articles(context: Context) -> View:
-    found = await rest.list_subjects(context.access, context.query(SubjectQuery))
-    sources = Column(
-        "Sources",
-        lambda row: Status("disputed" if row.has_conflict else "stale" if row.is_stale else "agreed"),
-        "s",
-    )
-    columns = [_SEVERITY, replace(_ADVISORY, size="m"), Column("Title", "title"), _EXPLOITED, sources]
-    table = Table(
-        found.items,
-        columns,
-        key="subject",
-        empty="No articles yet. Add advisories with “runlane knowledge add”.",
-    )
-    filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
-    return View("Advisories", [filters, table, Pager(found.next)])
-
-
-@page("/advisories/article", Scope.KNOWLEDGE_READ)
-async def show_article(context: Context) -> View:
-    query = context.query(ArticleQuery)
-    subject = await rest.get_subject(context.access, query.subject)
-    name, article = subject.subject, subject.article
-    if query.revision:
-        article = await rest.get_article(context.access, name, query.revision)
-    exposures = await load_exposures(context, subject=name) if context.can(Scope.INVENTORY_READ) else None
-    if article is None:
-        return View(
-            name, [Notice("The article has not been written yet, or the wiki is disabled."), exposures]
-        )
-    history: list[object] = [f"Revision {article.revision}", article.created_at]
-    if article.revision > 1:
-        history.append(Link("previous revision", _article_path(name, article.revision - 1)))
-    if article != subject.article:
-        history.append(Link("latest revision", _article_path(name)))
-    title = subject.title if name in subject.title.upper() else f"{name}: {subject.title}".removesuffix(": ")
-    _heading, _, body = article.markdown.partition("\n")
-    return View(title, [Notice(history), exposures, Article(body)])

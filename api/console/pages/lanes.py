@@ -3,14 +3,25 @@
 from uuid import UUID
 
 from api.console.components import Column, Facts, Filters, Link, Mono, Pager, Status, Table, Text, View
+from api.console.filters import (
+    confirm_matches,
+    find_matches,
+    split_batches,
+    with_filters,
+)
 from api.console.formatting import duration, plural
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
 from api.console.routing import Context, action, page
 from api.events import routes as rest
 from api.events.schemas import DeadLetterSelection, DeadLettersQuery
 from api.schemas import ReasonRequest
+from runlane.bus import dead_letters
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Scope
+
+
+class MatchingLetters(DeadLettersQuery, ReasonRequest):
+    pass
 
 
 @page("/lanes", Scope.PLATFORM_ADMIN, "Lanes")
@@ -85,7 +96,13 @@ async def list_dead_letters(context: Context) -> View:
         Column("Failed", "created_at", "xs", sort="created_at"),
     ]
     empty = "No dead letters. Events that a lane fails to handle appear here."
-    table = Table(found.items, columns, empty=empty, bulk=["/dead-letters/redrive", "/dead-letters/purge"])
+    table = Table(
+        found.items,
+        columns,
+        empty=empty,
+        bulk=["/dead-letters/redrive", "/dead-letters/purge"],
+        bulk_all=with_filters(context, DeadLettersQuery, "/dead-letters/redrive-all"),
+    )
     return View(
         "Dead letters", [Filters(DeadLettersQuery, ["type", "lane", "status"]), table, Pager(found.next)]
     )
@@ -142,3 +159,18 @@ async def purge_dead_letters(context: Context) -> Form:
 
     text = f"Delete {plural(len(ids), 'dead letter')}? A deleted event cannot be retried."
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
+
+
+@action("/dead-letters/redrive-all", Scope.EVENTS_WRITE, "Redrive all open")
+async def redrive_matching(context: Context) -> Form:
+    ids = await find_matches(context, MatchingLetters, dead_letters.list_dead_letters, "open")
+
+    async def submit(body: MatchingLetters) -> Done:
+        requests = [
+            DeadLetterSelection(ids=batch, reason=body.reason)
+            for batch in split_batches(ids, dead_letters.MAX_BATCH_SIZE)
+        ]
+        changed = [(await rest.redrive_dead_letters(context.access, each)).count for each in requests]
+        return report_bulk("Redriving", sum(changed), len(ids), "dead letter", "open")
+
+    return confirm_matches(context, MatchingLetters, len(ids), "Redrive", "open dead letter", submit)

@@ -3,105 +3,139 @@
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
-from uuid import UUID
 
 from api.console.components import (
+    Alerts,
     Block,
     Chart,
     Column,
+    Lines,
     Link,
     Notice,
     Row,
     Severity,
-    Stat,
-    Stats,
+    SeverityCounts,
     Status,
     Table,
     View,
 )
 from api.console.formatting import plural, with_query
 from api.console.forms import validate
-from api.console.pages.runs import RUN_COLUMNS
+from api.console.pages.inventory import (
+    CERTIFICATE_COLUMNS,
+    EXPIRY_WARNING_DAYS,
+    CertificateQuery,
+    rate_certificate,
+)
+from api.console.pages.runs import load_run_columns
+from api.console.pages.targets import summarize
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.integrations.routes import list_integrations
-from api.inventory.routes import list_findings
+from api.inventory.routes import list_findings, list_services
 from api.inventory.schemas import FindingQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.statistics.routes import get_statistics, get_workspace_summary
-from api.statistics.schemas import StatisticQuery, TargetSummary, WorkspaceSummary
+from api.statistics.schemas import StatisticQuery
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
+from runlane.registry.inventory import counts
 from runlane.workspaces.api_keys import Scope
 
 TREND_DAYS: Final = 30
-_TRENDS: Final = {
-    "findings.detected": "New findings",
-    "findings.resolved": "Resolved findings",
-    "assets.discovered": "New assets",
-}
 _MAX_COUNTED: Final = 100
+_ROWS: Final = 5
+_FINDING_COLUMNS: Final = (
+    Column("Severity", lambda row: Severity(row.severity), "xs"),
+    Column("Finding", lambda row: Lines(Link(row.name, f"/findings/{row.id}"), row.location)),
+)
 
 
 @page("/", None, "Overview")
 async def show_overview(context: Context) -> View:
-    blocks: list[Block | None] = []
+    blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
     if context.can(Scope.INVENTORY_READ):
         summary = await get_workspace_summary(context.access)
-        welcome = Link("Start your first scan with a domain, address or network that you own.", "/runs/new")
-        blocks += [
-            None if summary.targets else Notice(welcome, "busy"),
-            summarize(summary),
-            await _load_trends(context),
-        ]
-    problems = [problem async for problem in _find_problems(context) if problem]
-    columns = [Column("Status", lambda row: row[0], "s"), Column("Problem", lambda row: row[1])]
-    blocks.append(Table(problems, columns, title="Needs attention", empty="Nothing is failing or blocked."))
+        if summary.targets:
+            new = await _load_findings(context, "New findings", "None in the last 7 days.", since="7d")
+            overdue = await _load_findings(
+                context, "Overdue findings", "Nothing is past its due date.", overdue="true"
+            )
+            blocks += [
+                summarize(summary),
+                Row([await _load_worst_hosts(context), new]),
+                Row([await _load_certificates(context), overdue]),
+                await _load_trends(context),
+            ]
+        else:
+            welcome = Link(
+                "Start your first scan with a domain, address or network that you own.", "/runs/new"
+            )
+            blocks.append(Notice(welcome, "busy"))
     if context.can(Scope.RUNS_READ):
-        runs = await list_runs(context.access, validate(RunQuery, {"limit": 6}))
+        runs = (await list_runs(context.access, validate(RunQuery, {"limit": _ROWS}))).items
         blocks.append(
             Table(
-                runs.items,
-                RUN_COLUMNS,
+                runs,
+                await load_run_columns(context, runs),
                 title="Recent runs",
-                empty="No runs yet.",
                 more=Link("All runs", "/runs"),
             )
         )
     return View("Overview", blocks, actions=["/report", "/runs/new"])
 
 
-def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that count open findings (one tile per severity), assets and services."""
-    findings = [
-        Stat(
-            Severity(name),
-            count,
-            with_query("/findings", status="open,confirmed", severity=name, target=target),
-        )
-        for name, count in reversed(list(summary.findings))
+async def _load_worst_hosts(context: Context) -> Table:
+    conn, workspace_id = context.access.conn, context.access.workspace_id
+    hosts = await counts.list_worst_hosts(conn, workspace_id, _ROWS + 1)
+    findings = await counts.count_open(conn, workspace_id, [host.id for host in hosts])
+    columns = [
+        Column("Host", lambda row: Link(row.value, f"/inventory/assets/{row.id}")),
+        Column(
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?asset={row.id}"), "m"
+        ),
     ]
-    assets = Stat("Assets", summary.assets, with_query("/inventory", target=target))
-    services = Stat("Services", summary.services, with_query("/inventory/services", target=target))
-    return Stats([*findings, assets, services])
+    return Table(
+        hosts,
+        columns,
+        title="Worst hosts",
+        empty="No open findings are known.",
+        more=Link("All hosts", "/inventory"),
+    )
+
+
+async def _load_findings(context: Context, title: str, empty: str, **filters: str) -> Table:
+    found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": _ROWS}))
+    more = Link(f"All {title.lower()}", with_query("/findings", **filters))
+    return Table(found.items, _FINDING_COLUMNS, title=title, empty=empty, more=more)
+
+
+async def _load_certificates(context: Context) -> Table:
+    found = await list_services(context.access, validate(CertificateQuery, {"limit": _ROWS}))
+    return Table(
+        [service for service in found.items if rate_certificate(service).tone != "good"],
+        CERTIFICATE_COLUMNS,
+        title="Expiring certificates",
+        empty=f"No known certificate expires within {EXPIRY_WARNING_DAYS} days.",
+        more=Link("All certificates", "/inventory/certificates"),
+    )
 
 
 async def _load_trends(context: Context) -> Row:
-    today = datetime.now(UTC).date()
-    query = validate(StatisticQuery, {"metric": list(_TRENDS), "days": TREND_DAYS, "until": today})
-    points = (await get_statistics(context.access, query)).items
-    charts = []
-    for metric, title in _TRENDS.items():
-        values = {f"{today - timedelta(days=age):%b %d}": 0 for age in reversed(range(TREND_DAYS))}
-        for point in points:
-            if point.metric.startswith(metric):
-                values[f"{point.since:%b %d}"] += point.value
-        charts.append(Chart(title, values))
+    today, charts = datetime.now(UTC).date(), []
+    for verb in ("detected", "resolved"):
+        query = validate(StatisticQuery, {"metric": [f"findings.{verb}"], "days": TREND_DAYS, "until": today})
+        days: dict[str, dict[str, int]] = {
+            f"{today - timedelta(days=age):%b %d}": {} for age in reversed(range(TREND_DAYS))
+        }
+        for point in (await get_statistics(context.access, query)).items:
+            days[f"{point.since:%b %d}"][point.metric.rpartition(".")[2]] = point.value
+        charts.append(Chart(f"Findings {verb}", days))
     return Row(charts)
 
 
@@ -115,6 +149,10 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         return (Status(status), Link(f"{count} {text}", path)) if rows else None
 
     if context.can(Scope.INVENTORY_READ):
+        exploited = await list_findings(access, validate(FindingQuery, {**limit, "exploited": True}))
+        yield report(
+            exploited.items, "affected", "finding", "exploited in the wild", "/findings?exploited=true"
+        )
         critical = {**limit, "status": ["open"], "severity": ["critical"], "sort": "-severity"}
         findings = await list_findings(access, validate(FindingQuery, critical))
         yield report(

@@ -1,25 +1,29 @@
 """Console pages for scan runs, with a graph of their steps and actions such as cancelling."""
 
+from collections.abc import Sequence
 from functools import partial
-from typing import Final
 from uuid import UUID
 
 from api.console.components import (
+    SEVERITIES,
     Block,
     Column,
     ExternalLink,
     Facts,
     Filters,
+    Lines,
     Link,
     Mono,
     Notice,
     Pager,
+    SeverityCounts,
     Status,
     Table,
     View,
     id_link,
     run_tabs,
 )
+from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import JOB_COLUMNS, rerun_responder
@@ -31,7 +35,9 @@ from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
 from runlane.core import names
+from runlane.registry.inventory import counts
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority
+from runlane.registry.runs import queries
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
 from runlane.workspaces.api_keys import Scope
 
@@ -44,23 +50,44 @@ def _count_unfinished(run: RunDetail) -> int:
     return sum(count for status, count in run.jobs.items() if status not in JOBS.terminal)
 
 
-RUN_COLUMNS: Final = (
-    Column("Status", _status, "s"),
-    Column("Run", lambda run: Link(run.name, f"/runs/{run.id}")),
-    Column("Started by", lambda run: run.created_by or run.trigger, "m"),
-    Column("Created", "created_at", "s", sort="created_at"),
-    Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
-)
+def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
+    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any", counts.MAX_COUNTED)
+
+
+async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column]:
+    scope = context.access.conn, context.access.workspace_id, [run.id for run in runs]
+    targets = await queries.get_first_targets(*scope, limit=4)
+    columns = [
+        Column("Status", _status, "s"),
+        Column(
+            "Run", lambda run: Lines(Link(run.name, f"/runs/{run.id}"), f"by {run.created_by or run.trigger}")
+        ),
+        Column("Targets", lambda run: targets[run.id][:3] + (["and more"] if targets[run.id][3:] else [])),
+    ]
+    if context.can(Scope.INVENTORY_READ):
+        seen = await counts.count_seen(*scope)
+        columns.append(Column("Findings", lambda run: _link_findings(run.id, seen), "m"))
+    return [
+        *columns,
+        Column("Created", "created_at", "xs", sort="created_at"),
+        Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
+    ]
 
 
 @page("/runs", Scope.RUNS_READ, "Runs")
 async def list_runs(context: Context) -> View:
     found = await rest.list_runs(context.access, context.query(RunQuery))
-    table = Table(found.items, RUN_COLUMNS, empty="No runs yet. Start a scan to see its progress here.")
+    filters = Filters(RunQuery, ["name", "status", "since"])
+    filters = await add_counts(context, filters, queries.list_runs, status=lambda run: [run.status])
+    table = Table(
+        found.items,
+        await load_run_columns(context, found.items),
+        empty="No runs yet. Start a scan to see its progress here.",
+    )
     return View(
         "Runs",
-        [Filters(RunQuery, ["name", "status", "since"]), table, Pager(found.next)],
-        actions=["/runs/new"],
+        [filters, table, Pager(found.next)],
+        actions=["/runs/import", "/runs/new"],
     )
 
 
@@ -86,8 +113,11 @@ async def show_run(context: Context, run_id: UUID) -> View:
     else:
         blocks.append(_explain_gaps(outcome))
         actions = [f"/report?run={run_id}", f"{path}/rerun"]
-    status = Status("paused") if is_paused else _status(run)
-    return View(run.name, blocks, badges=[status], actions=actions, tabs=run_tabs(run_id))
+    badges: list[object] = [Status("paused") if is_paused else _status(run)]
+    if context.can(Scope.INVENTORY_READ):
+        seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
+        badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
+    return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id))
 
 
 async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutcome | None) -> Notice:
@@ -95,6 +125,11 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
         return Notice(outcome.warning, "warn")
     total = sum(run.jobs.values())
     parts: list[object] = [f"{total - _count_unfinished(run):,} of {plural(total, 'job')} finished"]
+    if outcome and context.can(Scope.INVENTORY_READ):
+        new = await counts.count_new(context.access.conn, context.access.workspace_id, run.id)
+        worst = "".join(f", {new[name]:,} {name}" for name in SEVERITIES[:2] if name in new)
+        text = plural(sum(new.values()), "new finding") + worst
+        parts.insert(0, Link(text, f"/runs/{run.id}/changes?kind=finding"))
     parts += [
         Link(f"{count:,} {humanize(status).lower()}", f"/jobs?run={run.id}&status={status}")
         for status, count in run.jobs.items()

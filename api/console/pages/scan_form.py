@@ -1,32 +1,47 @@
 """The console form that starts a scan. The form for schedules uses the same fields."""
 
-from typing import Annotated, cast
+from collections.abc import Mapping
+from typing import Annotated, Final, cast
+from uuid import UUID
 
 import pydantic
 from fastapi import Response
 
-from api.console.formatting import humanize
 from api.console.forms import Done, Field, Form, blame, invalid_fields, validate
+from api.console.pages.scope import load_network_field
 from api.console.routing import Context, action
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRun, StartQuery
 from api.schemas import Name, NetworkRef, Printable, RequestModel
+from api.workers.routes import list_workers
 from runlane.db.pagination import MAX_LIMIT
 from runlane.registry.definitions.model import BUILTIN
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.targets import service as targets
+from runlane.tools import TOOLS
+from runlane.tools.adapters import PROGRAMS
 from runlane.workspaces.api_keys import Scope
+
+SCAN_TYPES: Final = {
+    "domain_discovery": "Standard: built-in checks, plus nmap, httpx, katana and nuclei",
+    "builtin_only": "Built-in checks only: subdomains, ports, web, DNS and services",
+    "third_party_discovery": "Standard, plus subfinder, which sends domains to third parties",
+}
+"""What each built-in definition runs."""
+SHARED_OPTIONS: Final = frozenset({"ports", "resolver", "default_logins"})
+"""The form's fields that are options of every step."""
 
 
 class ScanOptions(RequestModel):
     """The extra fields that the console's scan form offers in addition to those of the REST API."""
 
-    hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
+    hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=1000)
     network: NetworkRef = None
     ports: Annotated[Printable, pydantic.Field(max_length=2000)] | None = None
     resolver: Name | None = None
+    default_logins: bool = False
     screenshots: bool = False
 
 
@@ -34,31 +49,55 @@ class ScanForm(NewRun, ScanOptions):
     pass
 
 
+async def describe_missing_programs(context: Context) -> str:
+    """Return a sentence that names the programs that the workspace's online workers lack, if any."""
+    if not context.can(Scope.WORKERS_READ):
+        return ""
+    workers = await list_workers(context.access, validate(PageQuery, {"limit": MAX_LIMIT}))
+    toolsets = {name for worker in workers.items if worker.status == "online" for name in worker.toolsets}
+    if not toolsets:
+        return "None of this workspace's scan workers is online. Add one under System."
+    tools = {step.tool_id for each in BUILTIN.values() for step in each.steps if step.is_optional}
+    missing = sorted({PROGRAMS[tool][0].name for tool in tools if TOOLS[tool].toolset not in toolsets})
+    return f"Your online workers lack {', '.join(missing)}. Scans run without them." if missing else ""
+
+
 async def load_scan_fields(context: Context) -> list[Field]:
     saved = await list_definitions(context.access, validate(PageQuery, {"limit": MAX_LIMIT, "sort": "name"}))
-    definitions = {name: humanize(name) for name in BUILTIN} | {each.name: each.name for each in saved.items}
+    definitions = SCAN_TYPES | {each.name: each.name for each in saved.items}
     return [
         Field("hosts", "Targets", "Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
         Field("tags", "Target tags", ""),
         Field("groups", "Target groups", ""),
-        Field("network", kind="hidden"),
-        Field("definition", "Scan type", "", choices=definitions, default="domain_discovery"),
+        Field(
+            "definition",
+            "Scan type",
+            await describe_missing_programs(context),
+            choices=definitions,
+            default="domain_discovery",
+        ),
         Field("priority"),
         Field("ports", help="Such as 22,443,8000-8100."),
         Field("resolver", "DNS server", "An IP address, optionally with a port."),
+        await load_network_field(context, "The network of the entered targets."),
+        Field("default_logins", "Try default passwords", "Failed sign-ins can lock accounts."),
         Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
     ]
 
 
-async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
+async def resolve_scan(
+    context: Context, body: ScanForm, known: Mapping[UUID, str] | None = None
+) -> dict[str, object]:
     """Convert the submitted scan form to the fields of a request to start a run.
 
-    This also creates a scan target for each entered host that does not have one yet.
+    This also creates a scan target for each entered host that does not have one yet. `known` has the
+    values of the targets that the form showed, by id. These keep their networks.
     """
     if not (body.hosts or body.tags or body.groups):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
-    access, ids = context.access, set()
-    for host in body.hosts:
+    access, known = context.access, known or {}
+    ids = {target_id for target_id, value in known.items() if value in body.hosts}
+    for host in (host for host in body.hosts if host not in known.values()):
         with blame("hosts"):
             target = await targets.find_target(access.conn, access.workspace_id, host, body.network)
         if target is None:
@@ -68,7 +107,7 @@ async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
             )
         ids.add(target.id)
     values: dict[str, object] = {"targets": sorted(ids)}
-    if options := body.model_dump(include={"ports", "resolver"}, exclude_none=True):
+    if options := body.model_dump(include=set(SHARED_OPTIONS), exclude_defaults=True):
         values["config"] = {"*": options}
     if body.screenshots:
         values["definition"] = await _add_screenshot_step(context, body)

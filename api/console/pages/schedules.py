@@ -1,35 +1,64 @@
 """Console pages for schedules and the history of the runs that they started or skipped."""
 
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import time
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Mono, Pager, Status, Table, View, id_link
 from api.console.formatting import duration, humanize
-from api.console.forms import Done, Field, Form, validate
-from api.console.pages.scan_form import ScanForm, load_scan_fields, resolve_scan
+from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
+from api.console.pages.scan_form import SHARED_OPTIONS, ScanForm, load_scan_fields, resolve_scan
 from api.console.pages.targets import link_targets
 from api.console.routing import Context, action, page
+from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.dependencies import PageQuery
-from api.etags import etag
 from api.schedules import routes as rest
 from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, ScheduleUpdate, ZoneName
 from api.schemas import ReasonRequest
+from api.targets.routes import get_target_group
+from runlane.registry.automation.schedule_spec import Overlap
+from runlane.registry.targets.service import get_target_values
 from runlane.workspaces.api_keys import Scope
 
-_CRON_HELP: Final = "Minute, hour, day, month and weekday: “0 2 * * *” is every night at 02:00."
+_CUSTOM: Final = "custom"
+_UNCHANGED: Final = "(unchanged)"
+"""The choice that keeps an interval or an inline definition, which the form cannot express."""
 
 
-class ScheduleForm(ScanForm):
+class ScheduleForm(ScanForm, Versioned):
+    version: int = 0
     name: ScheduleName
-    cron: Cron
+    repeat: Cron
+    at: time = time(2)
+    cron: Cron | None = None
     time_zone: ZoneName = "UTC"
+    overlap: Overlap = Overlap.SKIP
 
 
-class EditForm(ScheduleUpdate):
-    version: int
+async def _load_fields(context: Context) -> list[Field]:
+    return [
+        Field("name"),
+        Field("repeat", help="", choices=PRESETS | {_CUSTOM: "By cron expression"}, default="* * *"),
+        Field("at", "Time", default="02:00"),
+        Field("cron", "Cron expression", "“0 */6 * * *” is every six hours.", default="0 */6 * * *"),
+        Field("time_zone", help="Such as Europe/Berlin."),
+        *await load_scan_fields(context),
+        Field("overlap", "If the last run is unfinished"),
+    ]
+
+
+async def _resolve(context: Context, body: ScheduleForm, known: Mapping[UUID, str]) -> dict[str, Any]:
+    """Convert the form to the fields of a REST request."""
+    if body.repeat == _CUSTOM and not body.cron:
+        raise invalid_fields({"cron": "This is required."})
+    cron = {_CUSTOM: body.cron, _UNCHANGED: None}.get(body.repeat, to_cron(body.repeat, body.at))
+    values = await resolve_scan(context, body, known) | {"cron": cron}
+    return {name: value for name, value in values.items() if name in ScheduleUpdate.model_fields}
 
 
 def _status(schedule: Schedule) -> Status:
@@ -38,7 +67,16 @@ def _status(schedule: Schedule) -> Status:
 
 def _timing(schedule: Schedule) -> object:
     spec = schedule.spec
+    if preset := from_cron(spec.cron or ""):
+        return f"{PRESETS[preset[0]]} at {preset[1]} ({spec.time_zone})"
     return f"Every {duration(spec.every_s)}" if spec.every_s else Mono(f"{spec.cron} ({spec.time_zone})")
+
+
+async def _name_groups(context: Context, schedule: Schedule) -> list[str]:
+    if schedule.deleted_at:  # Its groups may have been deleted too.
+        return []
+    groups = [await get_target_group(context.access, key, Response()) for key in schedule.run.groups]
+    return [str(group.id) if "," in group.name else group.name for group in groups]
 
 
 @page("/schedules", Scope.RUNS_READ, "Schedules")
@@ -65,7 +103,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Scan type": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
         "Targets": await link_targets(context, run.targets),
         "Tags": run.tags,
-        "Groups": run.groups,
+        "Groups": await _name_groups(context, schedule),
         "If the last run is unfinished": humanize(schedule.spec.overlap),
         "Ends": schedule.spec.ends_at,
         "Created by": schedule.created_by,
@@ -91,16 +129,11 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
 @action("/schedules/new", Scope.RUNS_WRITE, "Create schedule", "primary")
 async def create_schedule(context: Context) -> Form:
     async def submit(body: ScheduleForm) -> Done:
-        request = validate(NewSchedule, await resolve_scan(context, body))
+        request = validate(NewSchedule, await _resolve(context, body, {}))
         schedule = await rest.create_schedule(context.access, request, Response())
         return Done("Schedule created.", f"/schedules/{schedule.id}")
 
-    fields = [
-        Field("name"),
-        Field("cron", "Cron expression", _CRON_HELP, default="0 2 * * *"),
-        Field("time_zone", help="Such as Europe/Berlin."),
-        *await load_scan_fields(context),
-    ]
+    fields = await _load_fields(context)
     return Form(
         "Tags and groups are resolved each time the scan starts.", submit, model=ScheduleForm, fields=fields
     )
@@ -109,19 +142,46 @@ async def create_schedule(context: Context) -> Form:
 @action("/schedules/{schedule_id:uuid}/edit", Scope.RUNS_WRITE, "Edit schedule")
 async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
+    run, spec = schedule.run, schedule.spec
+    known = await get_target_values(context.access.conn, context.access.workspace_id, run.targets)
+    shared = run.config.get("*", {})
 
-    async def submit(body: EditForm) -> None:
-        changes = validate(ScheduleUpdate, body.model_dump(exclude={"version"}, exclude_unset=True))
-        await rest.update_schedule(context.access, schedule_id, changes, Response(), etag(body.version))
+    async def submit(body: ScheduleForm) -> None:
+        if body.definition == _UNCHANGED:
+            body = body.model_copy(update={"definition": run.definition})
+        changes = await _resolve(context, body, known)
+        options = {name: value for name, value in shared.items() if name not in SHARED_OPTIONS}
+        changes["config"] = run.config | {"*": options | changes["config"].get("*", {})}
+        await rest.update_schedule(
+            context.access, schedule_id, validate(ScheduleUpdate, changes), Response(), body.etag
+        )
 
-    fields = [
-        Field("version", kind="hidden", default=schedule.version),
-        Field("name", default=schedule.name),
-        Field("cron", "Cron expression", _CRON_HELP, default=schedule.spec.cron),
-        Field("time_zone", default=schedule.spec.time_zone),
-        Field("overlap", "If the last run is unfinished", default=schedule.spec.overlap),
-    ]
-    return Form("Open runs are not affected.", submit, "Schedule saved.", model=EditForm, fields=fields)
+    repeat, at = from_cron(spec.cron or "") or (_CUSTOM if spec.cron else _UNCHANGED, "02:00")
+    current = {
+        **{name: shared.get(name) for name in SHARED_OPTIONS},
+        **run.model_dump(),
+        **spec.model_dump(),
+        "name": schedule.name,
+        "repeat": repeat,
+        "at": at,
+        "hosts": list(known.values()),
+        "groups": await _name_groups(context, schedule),
+        "definition": run.definition if isinstance(run.definition, str) else _UNCHANGED,
+    }
+    fields = [Field("version", kind="hidden", default=schedule.version)]
+    for field in await _load_fields(context):
+        value, choices = current.get(field.name), field.choices
+        if choices and value and value not in choices:
+            choices = {str(value): str(value), **choices}
+        fields.append(replace(field, default=value, choices=choices))
+    return Form(
+        "Open runs are not affected.",
+        submit,
+        "Schedule saved.",
+        model=ScheduleForm,
+        fields=fields,
+        button="Save",
+    )
 
 
 @action("/schedules/{schedule_id:uuid}/run", Scope.RUNS_WRITE, "Run now")

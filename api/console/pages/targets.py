@@ -1,18 +1,38 @@
 """Console pages for scan targets and their tags."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from uuid import UUID
 
-from api.console.components import Column, Facts, Filters, Link, Pager, Table, View
+from api.console.components import (
+    SEVERITIES,
+    Chips,
+    Column,
+    Facts,
+    Filters,
+    Lines,
+    Link,
+    Pager,
+    Severity,
+    SeverityCounts,
+    Stat,
+    Stats,
+    Status,
+    Table,
+    View,
+)
+from api.console.filters import add_counts
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form
-from api.console.pages.overview import summarize
+from api.console.pages.scope import load_network_field, load_networks
 from api.console.routing import Context, action, page
 from api.statistics.routes import get_target_summary
+from api.statistics.schemas import TargetSummary, WorkspaceSummary
 from api.targets import routes as rest
 from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
+from runlane.registry.targets import service
 from runlane.registry.targets.service import count_assets, get_target_values
+from runlane.statistics.summaries import get_target_summaries
 from runlane.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Scope
 
@@ -26,20 +46,70 @@ def _scan_path(target: Target) -> str:
     return with_query("/runs/new", hosts=target.value, network=target.network_id)
 
 
+def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
+    """Build the dashboard tiles that count open findings (one tile per severity), assets and services."""
+    findings = [
+        Stat(
+            Severity(name),
+            count,
+            with_query("/findings", severity=name, target=target),
+        )
+        for name, count in reversed(list(summary.findings))
+    ]
+    assets = Stat("Hosts", summary.assets, with_query("/inventory", target=target))
+    services = Stat("Services", summary.services, with_query("/inventory/services", target=target))
+    return Stats([*findings, assets, services])
+
+
+async def load_target_columns(context: Context, targets: Sequence[Target]) -> list[Column]:
+    columns = [
+        Column("Target", lambda target: Link(target.value, f"/targets/{target.id}"), sort="value"),
+        Column("Tags", lambda row: Chips([Link(tag, with_query("/targets", tag=tag)) for tag in row.tags])),
+    ]
+    if not context.can(Scope.INVENTORY_READ):
+        return columns
+    summaries = await get_target_summaries(
+        context.access.conn, context.access.workspace_id, [each.id for each in targets]
+    )
+
+    def count_findings(target: Target) -> SeverityCounts:
+        counts = {name: getattr(summaries.get(target.id), name, 0) for name in SEVERITIES}
+        return SeverityCounts(counts, f"/findings?target={target.id}")
+
+    def describe_last_scan(target: Target) -> Lines:
+        last = summaries.get(target.id)
+        if last is None or last.run_status is None:
+            return Lines("Never", None)
+        return Lines(
+            Status(last.run_status), Link(last.run_closed_at or last.run_created_at, f"/runs/{last.run_id}")
+        )
+
+    return [
+        *columns,
+        Column("Open findings", count_findings, "m"),
+        Column(
+            "Hosts",
+            lambda row: Link(getattr(summaries.get(row.id), "assets", 0), f"/inventory?target={row.id}"),
+            "xs",
+        ),
+        Column("Last scan", describe_last_scan, "s"),
+    ]
+
+
 @page("/targets", Scope.TARGETS_READ, "Targets")
 async def list_targets(context: Context) -> View:
     found = await rest.list_targets(context.access, context.query(TargetQuery))
-    columns = [
-        Column("Target", lambda target: Link(target.value, f"/targets/{target.id}"), sort="value"),
-        Column("Kind", lambda target: humanize(target.kind), "s"),
-        Column("Tags", lambda target: [Link(tag, with_query("/targets", tag=tag)) for tag in target.tags]),
-        Column("Added", "created_at", "s", sort="created_at"),
-    ]
+    columns = await load_target_columns(context, found.items)
+    networks = await load_networks(context)
+    filters = Filters(
+        TargetQuery, ["search", "tag", *(["network"] if networks else [])], choices={"network": networks}
+    )
+    filters = await add_counts(context, filters, service.list_targets, tag=lambda target: target.tags)
     empty = "No targets yet. Add the domains, addresses and networks that you want to scan."
     table = Table(found.items, columns, empty=empty, actions=lambda target: [_scan_path(target)])
     return View(
         "Targets",
-        [Filters(TargetQuery, ["value", "tag", "network"]), table, Pager(found.next)],
+        [filters, table, Pager(found.next)],
         actions=["/targets/new"],
     )
 
@@ -50,7 +120,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
     facts: dict[str, object] = {
         "Kind": humanize(target.kind),
         "Tags": target.tags,
-        "Internal network": target.network_id,
+        "Internal network": (await load_networks(context)).get(str(target.network_id)),
         "Added": target.created_at,
     }
     stats = None
@@ -86,7 +156,7 @@ async def add_targets(context: Context) -> Form:
         Field(
             "text", "Targets", "One per line, optionally with tags: example.com,production", kind="textarea"
         ),
-        Field("network", "Internal network", "The network's name, if only its own workers can reach them."),
+        await load_network_field(context, "If only that network's workers can reach them."),
     ]
     return Form(
         "Add domains, IP addresses or CIDR ranges that you may scan.",

@@ -17,15 +17,29 @@ from api.console.components import (
     Text,
     View,
 )
+from api.console.filters import (
+    add_counts,
+    confirm_matches,
+    find_matches,
+    split_batches,
+    with_filters,
+)
 from api.console.formatting import elapsed, plural
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
 from api.console.routing import Context, action, page
+from api.schemas import ReasonRequest
 from api.work_items import routes as rest
-from api.work_items.schemas import RetryWorkItemsRequest, WorkQuery
+from api.work_items.schemas import CancelWorkItemsRequest, RetryWorkItemsRequest, WorkQuery
+from runlane.work import queries
+from runlane.work.admin import CHUNK_SIZE
 from runlane.work.states import ENDED, WorkStatus
 from runlane.workspaces.api_keys import Scope
 
 _KIND: Final = Column("Kind", lambda item: Link(item.kind, f"/work-items/{item.id}"), "m")
+
+
+class MatchingItems(WorkQuery, ReasonRequest):
+    pass
 
 
 @page("/work-items", Scope.WORK_ITEMS_READ, "Work items")
@@ -40,10 +54,16 @@ async def list_items(context: Context) -> View:
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
     empty = "No work items yet. Background work from Runlane and your applications appears here."
-    table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
-    return View(
-        "Work items", [Filters(WorkQuery, ["kind", "source", "status", "lane"]), table, Pager(found.next)]
+    table = Table(
+        found.items,
+        columns,
+        empty=empty,
+        bulk=["/work-items/retry"],
+        bulk_all=with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all"),
     )
+    filters = Filters(WorkQuery, ["kind", "source", "status", "lane"])
+    filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
+    return View("Work items", [filters, table, Pager(found.next)])
 
 
 @page("/work-items/{item_id:uuid}", Scope.WORK_ITEMS_READ)
@@ -109,3 +129,31 @@ async def cancel_item(context: Context, item_id: UUID) -> Form:
     item = await rest.get_work_item(context.access, item_id)
     text = f"Cancel this {item.kind} item? Items that depend on it will stay pending."
     return Form(text, partial(rest.cancel_work_item, context.access, item_id), "Work item cancelled.")
+
+
+@action("/work-items/retry-all", Scope.WORK_ITEMS_WRITE, "Retry all failed")
+async def retry_matching(context: Context) -> Form:
+    ids = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
+
+    async def submit(body: MatchingItems) -> Done:
+        requests = [
+            RetryWorkItemsRequest(ids=batch, reason=body.reason) for batch in split_batches(ids, CHUNK_SIZE)
+        ]
+        changed = [(await rest.retry_work_items(context.access, each)).items for each in requests]
+        return report_bulk("Queued", sum(changed), len(ids), "work item", "failed")
+
+    return confirm_matches(context, MatchingItems, len(ids), "Retry", "failed work item", submit)
+
+
+@action("/work-items/cancel-all", Scope.WORK_ITEMS_WRITE, "Cancel all unfinished", "danger")
+async def cancel_matching(context: Context) -> Form:
+    ids = await find_matches(context, MatchingItems, queries.list_items, *set(WorkStatus).difference(ENDED))
+
+    async def submit(body: MatchingItems) -> Done:
+        requests = [
+            CancelWorkItemsRequest(ids=batch, reason=body.reason) for batch in split_batches(ids, CHUNK_SIZE)
+        ]
+        changed = [(await rest.cancel_work_items(context.access, each)).items for each in requests]
+        return report_bulk("Cancelled", sum(changed), len(ids), "work item", "unfinished")
+
+    return confirm_matches(context, MatchingItems, len(ids), "Cancel", "unfinished work item", submit)

@@ -90,6 +90,9 @@ asset_services = table(
     nullable("title", sa.Text),
     nullable("server", sa.Text),
     nullable("tls", JSONB),
+    nullable(
+        "tls_not_after", sa.Text, sa.Computed("tls ->> 'not_after'", persisted=True)
+    ),  # ISO 8601 in UTC.
     nullable("web_seen_at", Timestamp),  # Last HTTP response; NULL unless the port is a web service.
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
@@ -98,6 +101,7 @@ asset_services = table(
     nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "port", "protocol"),
+    index("asset_services_by_expiry", "workspace_id, tls_not_after, id", where="tls_not_after IS NOT NULL"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
 )
@@ -275,7 +279,13 @@ run_observations = table(
     required("is_present", sa.Boolean),
     required("attributes", JSONB, default="'{}'"),
     required("observed_at", Timestamp),
+    nullable("severity", sa.Text, sa.Computed("attributes ->> 'severity'", persisted=True)),
     sa.PrimaryKeyConstraint("run_id", "entry_id"),
+    index(
+        "run_observations_severity",
+        "workspace_id, run_id, severity, observed_at",
+        where="severity IS NOT NULL",
+    ),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     index("run_observations_entry", "entry_id, observed_at"),

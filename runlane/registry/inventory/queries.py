@@ -55,6 +55,7 @@ SERVICE_ORDERS: Final[Orders] = {
     "created_at": (asset_services.c.id,),
     "last_seen": (asset_services.c.last_seen, asset_services.c.id),
     "port": (asset_services.c.port, asset_services.c.id),
+    "certificate_expiry": (asset_services.c.tls_not_after, asset_services.c.id),
 }
 URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.last_seen, urls.c.id)}
 FINDING_ORDERS: Final[Orders] = {
@@ -106,7 +107,7 @@ class InventoryFilter:
     since: datetime | None = None
     """The earliest time at which a finding was first seen."""
     search: str | None = None
-    """A case-insensitive part of the host name or of the entry's columns in `_SEARCHED`."""
+    """A case-insensitive part of the host name or of the entry's text. See `_matches_search`."""
 
     @property
     def names(self) -> set[str]:
@@ -274,6 +275,8 @@ async def list_services(
     statement = statement.where(*_conditions(asset_services, workspace_id, filters))
     if not filters.include_gone:
         statement = statement.where(asset_services.c.closed_at.is_(None))
+    if (page.sort or "").endswith("certificate_expiry"):
+        statement = statement.where(asset_services.c.tls_not_after.is_not(None))
     return await fetch_page(conn, statement, SERVICE_ORDERS, page, ServiceRow)
 
 
@@ -455,10 +458,7 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     if filters.target_id is not None:
         conditions.append(containment.of_target(filters.target_id))
     if filters.search is not None:
-        searched = (column for column in table.c if column.name in _SEARCHED)
-        conditions.append(
-            _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), filters.search)
-        )
+        conditions.append(_matches_search(table, filters.search))
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
     if filters.project is not None:
@@ -475,6 +475,26 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         *conditions,
         *_service_conditions(table, filters),
     ]
+
+
+def _matches_search(table: FromClause, text: str) -> query.Condition:
+    """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
+    searched = (column for column in table.c if column.name in _SEARCHED)
+    match = _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), text)
+    if table is asset_services:
+        endpoint = _HOST + ":" + cast(table.c.port, Text)
+        details = func.concat_ws(" ", endpoint, *table.c["service", "product", "version"], type_=Text)
+        uses = _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, text))
+        return match | _contains(details, text) | uses.exists()
+    if table is assets:
+        services = select(asset_services.c.id).filter_by(closed_at=None)
+        return (
+            match
+            | services.where(
+                _references(asset_services, "asset_id", assets), _matches_search(asset_services, text)
+            ).exists()
+        )
+    return match
 
 
 def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Condition:

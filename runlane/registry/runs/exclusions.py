@@ -6,7 +6,7 @@ not restore those jobs. Enforcement for later jobs is in `runlane.registry.polic
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import groupby
@@ -158,3 +158,20 @@ async def _audit(
         for workspace in await list_affected_workspaces(conn, row.workspace_id)
     ]
     await record_audit(conn, audit, *entries)
+
+
+_EXCLUDED_ASSETS: Final = f"""
+SELECT id FROM (
+  SELECT a.id, a.workspace_id, a.target_id, t.network_id,
+         jsonb_build_object('host', a.value, 'address', host(address)) AS spec
+  FROM assets a
+  JOIN targets t ON t.workspace_id = $1 AND t.id = a.target_id
+  LEFT JOIN unnest(a.addresses) AS address ON true
+  WHERE a.workspace_id = $1 AND a.id = ANY($2::uuid[])) job
+WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("job")})
+"""
+
+
+async def find_excluded_assets(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> set[UUID]:
+    """Return those of the assets whose name, or any of whose addresses, is excluded."""
+    return set(await query.fetch_values(conn, _EXCLUDED_ASSETS, workspace_id, asset_ids))

@@ -360,3 +360,18 @@ async def _list_steps(
     )
     rows = await query.fetch_records(conn, statement.order_by(run_steps.c.position))
     return [StepDetails(**row, jobs=counts.for_step(row["step_id"])) for row in rows]
+
+
+_FIRST_TARGETS: Final = """
+SELECT run.id, ARRAY(
+  SELECT (SELECT value FROM targets WHERE workspace_id = $1 AND id = target_id) FROM run_targets
+  WHERE workspace_id = $1 AND run_id = run.id ORDER BY target_id LIMIT $3)
+FROM unnest($2::uuid[]) AS run (id)
+"""
+
+
+async def get_first_targets(
+    conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID], limit: int
+) -> dict[UUID, list[str]]:
+    """Return the values of up to `limit` targets of each run, by run id."""
+    return {row[0]: row[1] for row in await conn.fetch(_FIRST_TARGETS, workspace_id, run_ids, limit)}

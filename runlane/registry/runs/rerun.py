@@ -13,6 +13,7 @@ Source: job registry specification, "When something goes wrong".
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 from uuid import UUID
@@ -22,7 +23,7 @@ from sqlalchemy import select, update
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands, query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
@@ -124,6 +125,7 @@ async def rerun_job(
     *,
     follow: bool = False,
     merge_only: bool = False,
+    into: UUID | None = None,
 ) -> RerunResult:
     """Run a finished job again by creating a copy of it. The copy's retry count starts at zero.
 
@@ -131,7 +133,7 @@ async def rerun_job(
     unfinished, it is returned and no new copy is made.
 
     If the job's step has ended, the copy gets a new run. With `follow`, the new run also repeats the steps
-    that depend on that step.
+    that depend on that step. `into` reuses the run that this transaction made for another job of the step.
 
     Set `merge_only` if the copy will not scan, but only add the job's stored result to the inventory. Checks
     such as rate limits are then skipped.
@@ -173,6 +175,12 @@ async def rerun_job(
         result = RerunResult(run.id)
         priority = run.priority if step.priority is None else step.priority
         options = CopyOptions(run.id, CAUSE, priority, newest["generation"] + 1)
+    elif into:
+        await query.execute(
+            conn,
+            update(run_steps).values(jobs_total=run_steps.c.jobs_total + 1).where(is_step(into, job.step_id)),
+        )
+        result, options = RerunResult(into), CopyOptions(into, CAUSE, run.priority)
     else:
         definition = await _single_job_definition(conn, run, job.step_id, follow=follow)
         result = await _copy_run(conn, run, definition, audit, merge_only=merge_only)
@@ -188,6 +196,40 @@ async def rerun_job(
     await outbox.insert(conn, [created, await _retried_event(conn, job, copy_id, audit)])
     await record_audit(conn, audit, _audit_entry(AuditAction.JOB_RERUN, job, result))
     return result
+
+
+async def drop_replaced(conn: Connection, workspace_id: UUID, job_ids: Sequence[UUID]) -> list[UUID]:
+    """Return those of the jobs that have not been rerun."""
+    if not job_ids:
+        return []
+    later = select(jobs.c.retry_of).filter_by(workspace_id=workspace_id).where(jobs.c.id > min(job_ids))
+    replaced = set(await query.fetch_values(conn, later.where(query.any_of(jobs.c.retry_of, job_ids))))
+    return [job_id for job_id in job_ids if job_id not in replaced]
+
+
+async def rerun_jobs(
+    conn: Connection, workspace_id: UUID, job_ids: Sequence[UUID], audit: AuditContext
+) -> list[RerunResult]:
+    """Apply `rerun_job` to several jobs. The copies from one ended step share one new run.
+
+    The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target.
+    """
+    statement = select(jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
+    statement = statement.where(query.any_of(jobs.c.id, job_ids)).order_by(
+        jobs.c.run_id, jobs.c.id
+    )  # The lock order.
+    results = []
+    new_runs: dict[tuple[UUID, str], UUID] = {}
+    for job_id, run_id, step_id in await query.fetch_records(conn, statement):
+        with suppress(Conflict, NotFound):
+            async with conn.transaction():
+                result = await rerun_job(
+                    conn, workspace_id, job_id, audit, into=new_runs.get((run_id, step_id))
+                )
+            results.append(result)
+            if result.started:
+                new_runs[run_id, step_id] = result.run_id
+    return results
 
 
 async def rerun_run(

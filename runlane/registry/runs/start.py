@@ -21,7 +21,7 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, tools, workspaces
-from runlane.registry.definitions.model import Definition
+from runlane.registry.definitions.model import BUILTIN, Definition
 from runlane.registry.definitions.profiles import require_secrets, with_profiles
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.jobs import admission
@@ -36,6 +36,7 @@ from runlane.registry.targets.selection import (
     find_missing_targets,
     source_from_selection,
 )
+from runlane.registry.targets.service import get_target_values
 from runlane.tools.exclusions import Exclusion, infer_exclusion
 from runlane.tools.targets import MAX_RUN_ADDRESSES
 
@@ -163,7 +164,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         workspace_id=request.workspace_id,
         definition=resolved.definition,
         target_ids=request.targets,
-        name=request.name or resolved.definition.name,
+        name=request.name or await _default_name(conn, request, resolved.definition),
         priority=request.priority,
         created_by=request.created_by,
         definition_id=resolved.definition_id,
@@ -173,6 +174,15 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         rate_per_s=request.rate_per_s,
         is_exact=request.exact,
     )
+
+
+async def _default_name(conn: Connection, request: RunRequest, definition: Definition) -> str:
+    """Name a run after its definition or, since a built-in one tells no runs apart, after what it scans."""
+    if definition.name not in BUILTIN:
+        return definition.name
+    values = await get_target_values(conn, request.workspace_id, request.targets)
+    first, *others = (*values.values(), *request.groups, *request.tags) or (definition.name,)
+    return f"Scan of {first[:150]}" + (f" and {len(others)} more" if others else "")
 
 
 async def start_run(conn: Connection, request: StartRun) -> StartedRun:

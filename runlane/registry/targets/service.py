@@ -65,6 +65,7 @@ class TargetFilter:
     value: str | None = None
     tags: Sequence[str] = ()
     network: str | None = None
+    search: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +189,8 @@ async def list_targets(
     statement = select_targets(workspace_id)
     if filters.value is not None:
         statement = statement.where(targets.c.value == filters.value)
+    if filters.search is not None:
+        statement = statement.where(targets.c.value.icontains(filters.search, autoescape=True))
     if filters.tags:
         statement = statement.where(targets.c.tags.contains(list(filters.tags)))
     if filters.network is not None:

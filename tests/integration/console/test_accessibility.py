@@ -24,7 +24,7 @@ SAMPLE_PAGES: Final = (
     "/findings",
     "/runs/{run_id}",
     "/inventory/services/{service_id}",
-    "/advisories/article?subject=DB-1&revision=1",
+    "/advisories/article?subject=DB-1",
     "/jobs/{pending_job_id}",
 )
 """Pages that together use every component."""

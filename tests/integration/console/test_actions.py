@@ -38,7 +38,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         "Commented. Asked",
     ),
     ("/findings/triage-all", {"due_on": "2020-01-01"}, " overdue"),
-    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test Domain blue"),
+    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue None known 0 Never"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     ("/inventory/assets/{idle_asset_id}/delete", {}, "not 127.8.0.9"),
     ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
@@ -57,6 +57,24 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/schedules/{schedule_id}/pause", {}, "! Paused"),
     ("/schedules/{schedule_id}/resume", {}, "✓ Active"),
     ("/schedules/{schedule_id}/delete", {}, "not Nightly scan"),
+    ("/groups/new", {"name": "Blue", "tags": "blue"}, "Blue 1 target"),
+    ("/groups/{group_id}/edit", {"name": "Edge", "tags": ""}, "Edge 0 targets"),
+    ("/groups/{group_id}/add", {"values": "acme.test\nnew.test"}, "Edge 2 targets"),
+    ("/groups/{group_id}/remove?ids={target_id}", {}, "Edge 1 target"),
+    ("/groups/{group_id}/delete", {}, "not Edge"),
+    ("/projects/new", {"name": "Web", "port": "80", "group": "Blue"}, "Target groups Blue Open ports 80"),
+    ("/projects/{project_id}/edit", {"tag": "eu"}, "Domains shop.acme.test Target tags eu"),
+    ("/projects/{project_id}/delete", {}, "not Shop"),
+    ("/definitions/new", {"definition": "name: dns\njobs:\n  a:\n    run: dnsprobe"}, "name: dns"),
+    ("/definitions/copy?source=domain_discovery", {}, "run: nuclei"),
+    ("/definitions/{definition_id}/edit", {}, "Saved version 2."),
+    ("/definitions/{definition_id}/delete", {}, "not weekly"),
+    (
+        "/advisories/sources/new",
+        {"uri": "https://example.com/a.json"},
+        "Processing https://example.com/a.json",
+    ),
+    ("/advisories/sources/{source_id}/delete", {}, "not nginx.json"),
     ("/scope/ranges/new", {"cidr": "192.168.1.0/24"}, "192.168.1.0/24"),
     ("/scope/ranges/remove?cidr=192.168.1.0/24", {}, "not 192.168.1.0/24"),
     (
@@ -89,9 +107,14 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/work-items/{item_id}/retry", {}, "Runnable"),
     ("/work-items/retry?ids={item_id}&ids={other_item_id}", {}, "Queued 1 work item. Skipped 1"),
     ("/work-items/{item_id}/cancel", {}, "– Cancelled"),
+    ("/jobs/retry-all", {}, "Queued 0 jobs."),
+    ("/jobs/cancel-all?tool=webcrawl", {}, "Cancelled 1 job."),
+    ("/work-items/retry-all?kind=none", {}, "Queued 0 work items."),
+    ("/work-items/cancel-all?source=advisories/nginx.pdf", {}, "Cancelled 1 work item."),
     ("/lanes/audit/pause", {}, "Paused audit"),
     ("/lanes/audit/resume", {}, "not Paused audit"),
     ("/dead-letters/redrive?ids={letter_id}", {}, "Redrive requested job.failed"),
+    ("/dead-letters/redrive-all?lane=integrations", {}, "Redriving 1 dead letter."),
     ("/dead-letters/purge?ids={letter_id}", {}, "Deleted 1 dead letter."),
     ("/notifications/read?ids={notification_id}", {}, "○ Read"),
     ("/notifications/read-all", {}, "not ★ Unread"),
@@ -152,6 +175,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/account/sign-out", {}, "Email or user name"),
 ]
 """In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
+UPLOADS: Final = {"/runs/import", "/advisories/sources/upload"}
 DOWNLOADS: Final = {"/audit/export", "/report"}
 NEED_CODES: Final = {"/account/totp/add", "/account/totp/remove"}
 """Covered by `test_passwords.py`."""
@@ -185,7 +209,7 @@ async def test_every_action_takes_effect_as_the_member(
     covered = [find_route(fill_path(path, ids)) for path, _, _ in STEPS]
     assert {
         route.path for route in load_routes() if route.is_action and route not in covered
-    } == DOWNLOADS | NEED_CODES
+    } == DOWNLOADS | UPLOADS | NEED_CODES
 
 
 async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
@@ -198,8 +222,14 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
         ("/runs/new", {"priority": "low"}, "hosts"),
         ("/targets/new", {"text": f"good.test\n{HOSTILE}"}, "text"),
         ("/targets/new", {"text": f"good.test,{HOSTILE}"}, "text"),
-        ("/schedules/new", {"name": "n", "hosts": "good.test", "cron": "often"}, "cron"),
+        ("/schedules/new", {"name": "n", "hosts": "good.test", "repeat": "custom", "cron": "often"}, "cron"),
         ("/schedules/new", {"name": "n", "hosts": "good.test", "time_zone": "Mars"}, "time_zone"),
+        ("/scope/ranges/new", {"cidr": "10.0.0.1/8"}, "cidr"),
+        ("/scope/networks/new", {"name": "n", "cidrs": "office"}, "cidrs"),
+        ("/scope/exclusions/new", {"value": "10.0.0.1-9"}, "value"),
+        ("/scope/blackouts/weekly", {"time_zone": "Mars"}, "time_zone"),
+        ("/projects/new", {"name": "n", "port": "80, http"}, "port"),
+        ("/definitions/new", {"definition": "jobs: ["}, "definition"),
         ("/keys/new", {"name": "k", "scopes": "runs:read", "days": "0"}, "days"),
         ("/integrations/new/webhook", {"name": "w", "config_url": "ftp://x"}, "config_url"),
         (

@@ -22,6 +22,10 @@ SEARCHES: Final = {
     "/inventory?search=%25": 0,
     "/inventory/services?search=openssh": 4,
     "/inventory/services?technology=nginx&port=443": 2,
+    "/inventory?search=jetty": 1,
+    "/inventory/services?search=shop.acme.test:22": 1,
+    "/targets?search=ACME": 1,
+    "/search?q=nowhere": 0,
     "/screenshots?search=shop": 1,
 }
 NOT_HTML: Final = {

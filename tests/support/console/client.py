@@ -39,7 +39,7 @@ def links_of(response: httpx2.Response, selector: str = "a") -> list[str]:
 def form_values(response: httpx2.Response) -> dict[str, list[str]]:
     """Return the values that the page's form would submit."""
     values: dict[str, list[str]] = {}
-    for node in select(response, "#action [name]"):
+    for node in select(response, "#action [name]:not(button)"):
         if node.attributes.get("type") != "checkbox" or "checked" in node.attributes:
             source = (node.css("option[selected]") or node.css("option") or [node])[0]
             value = node.text() if node.tag == "textarea" else source.attributes.get("value")
@@ -59,12 +59,17 @@ class ConsoleClient:
         return response
 
     async def submit(
-        self, form: str | httpx2.Response, values: Mapping[str, object] | None = None
+        self,
+        form: str | httpx2.Response,
+        values: Mapping[str, object] | None = None,
+        file: tuple[str, bytes] | None = None,
     ) -> httpx2.Response:
         """Fill in and submit the form at a path, or on a page that is already open."""
         page = await self.open(form) if isinstance(form, str) else form
         action = str(select(page, "#action")[0].attributes["action"]).removeprefix("/console")
-        return await self.http.post(action, data={**form_values(page), **(values or {})})
+        return await self.http.post(
+            action, data={**form_values(page), **(values or {})}, files={"file": file} if file else None
+        )
 
 
 async def create_link(

@@ -67,6 +67,7 @@ _LOOKUPS: Final = {
     "asset_id": "assets WHERE value = 'shop.acme.test'",
     "service_id": "asset_services WHERE title LIKE 'Acme Shop%'",
     "screenshot_id": "screenshots WHERE true",
+    "source_id": "knowledge_sources WHERE true",
     "letter_id": "dead_letters WHERE true",
     "key_id": "api_keys WHERE name LIKE 'CI%'",
     "notification_id": "notifications WHERE recipient LIKE 'member/%'",
@@ -129,6 +130,12 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     ids["open_run_id"] = await post("/runs", name="Release check", **scan)
     await scanner.run(ids["open_run_id"], ["subdomains"])
     ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
+    ids["group_id"] = await post("/target-groups", name=f"Public{label}", tags=["external"])
+    ids["project_id"] = await post(
+        "/projects", name=f"Shop{label}", rules=[{"kind": "domain", "value": "shop.acme.test"}]
+    )
+    saved = await caller.http.put("/v1/definitions", json={"definition": {"name": "weekly", "jobs": steps}})
+    ids["definition_id"] = saved.json()["id"]
     ids["network_id"] = await post("/networks", name=f"Office{label}", cidrs=["10.1.0.0/16"])
     ids["exclusion_id"] = await post(
         "/exclusions", kind="host", value="old.acme.test", reason=f"Fragile{label}"
@@ -192,11 +199,11 @@ class FakeScanner:
             await activities.admit_chunk(StepRef(run_id, step))
             if step not in steps:
                 return
-            await self._run_jobs(activities, UUID(run_id), step)
+            await self.run_jobs(activities, UUID(run_id), step)
             assert await activities.close_step(StepRef(run_id, step)) == "completed", step
         await activities.close_run(CloseRunInput(run_id, "complete"))
 
-    async def _run_jobs(self, activities: RunActivities, run_id: UUID, step: str) -> None:
+    async def run_jobs(self, activities: RunActivities, run_id: UUID, step: str) -> None:
         worker = self.worker
         driver = RunDriver(self.api.pool, self.api.app.state.resources.storage, worker.workspace_id, run_id)
         request = DispatchRequest(

@@ -1,8 +1,11 @@
-"""The console's step graph layout and Markdown rendering."""
+"""The console's step graph layout and schedule presets."""
 
+from datetime import time
 from uuid import uuid4
 
-from api.console.components import Article
+import pytest
+
+from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.console.step_graph import lay_out
 from api.runs.schemas import Step
 
@@ -29,9 +32,11 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         assert node.y + node.height <= graph.height
 
 
-def test_articles_have_no_html_links_or_images() -> None:
-    html = Article("## Title\n\n- `<b>` <i> [a](/b) ![c](/d) <http://e>").html
-    assert html == (
-        "<h2>Title</h2>\n<ul>\n"
-        "<li><code>&lt;b&gt;</code> &lt;i&gt; [a](/b) ![c](/d) &lt;http://e&gt;</li>\n</ul>\n"
-    )
+@pytest.mark.parametrize("preset", PRESETS)
+def test_a_preset_is_recognized_in_its_cron_expression(preset: str) -> None:
+    assert from_cron(to_cron(preset, time(7, 5))) == (preset, "07:05")
+
+
+@pytest.mark.parametrize("cron", ["*/5 2 * * *", "0 2,14 * * *", "0 2 15 * *", "@daily"])
+def test_other_cron_expressions_have_no_preset(cron: str) -> None:
+    assert from_cron(cron) is None

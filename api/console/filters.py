@@ -1,0 +1,116 @@
+"""Counts for the filters of a list, and actions on all rows that match them."""
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from api.console import security
+from api.console.components import Filters
+from api.console.formatting import humanize, plural, with_query
+from api.console.forms import REASON, Done, Field, Form, parse
+from api.console.routing import Context
+from api.dependencies import PageQuery
+from runlane.db.connection import Connection
+from runlane.db.pagination import Page, PageRequest
+
+MAX_COUNTED_ROWS: Final = 1_000
+"""Counts cover only the newest rows, so that a long list opens as fast as a short one."""
+MAX_CHOICES: Final = 100
+MAX_BULK_ROWS: Final = 10_000
+_SUBSTRING_FILTERS: Final = frozenset({"product", "technology"})
+
+ListRows: TypeAlias = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
+"""A domain function that lists rows. Its third argument is the `filters` property of a query model."""
+
+
+async def add_counts(
+    context: Context,
+    filters: Filters,
+    list_rows: ListRows,
+    key: str = "id",
+    **values: Callable[[Any], Iterable[object]],
+) -> Filters:
+    """Count the rows that each value of a filter would match, given the other filters.
+
+    `values` maps a filter's name to a function that returns a row's values. Rows with the same attribute
+    `key` count once.
+    """
+    if context.is_export or security.is_background(context.request):  # Live updates leave filters alone.
+        return filters
+    pages: dict[str | None, Page[Any]] = {}
+    counts = {}
+    for name, get_values in values.items():
+        ignored = name if name in context.values else None
+        if ignored not in pages:
+            pages[ignored] = await _list(context, filters.model, list_rows, MAX_COUNTED_ROWS, **{name: []})
+        rows = pages[ignored].items
+        pairs = {(str(value), getattr(row, key)) for row in rows for value in get_values(row) if value}
+        counts[name] = dict(Counter(sorted(value for value, _ in pairs)).most_common(MAX_CHOICES))
+        if name in _SUBSTRING_FILTERS:
+            for part in counts[name]:
+                counts[name][part] = len({row for value, row in pairs if part.lower() in value.lower()})
+    return replace(filters, counts=counts, is_partial=any(page.next for page in pages.values()))
+
+
+def get_filters(context: Context, model: type[BaseModel]) -> dict[str, Sequence[str]]:
+    """Return the request's values for the filters in `model`, without paging."""
+    names = model.model_fields.keys() - {*PageQuery.model_fields, REASON.name}
+    return {name: texts for name, texts in context.values.items() if name in names}
+
+
+def with_filters(context: Context, model: type[BaseModel], *paths: str) -> list[str]:
+    return [with_query(path, **get_filters(context, model)) for path in paths]
+
+
+async def find_matches(
+    context: Context, model: type[BaseModel], list_rows: ListRows, *statuses: str
+) -> list[UUID]:
+    """Return the ids of rows that match the filters and one of `statuses`. Stops after `MAX_BULK_ROWS`."""
+    ids = []
+    for status in select_statuses(context, *statuses):
+        ids += [
+            row.id for row in (await _list(context, model, list_rows, MAX_BULK_ROWS, status=[status])).items
+        ]
+    return ids[:MAX_BULK_ROWS]
+
+
+def select_statuses(context: Context, *statuses: str) -> list[str]:
+    """Return those of `statuses` that the list's status filter admits."""
+    selected = ",".join(context.values.get("status", statuses)).split(",")
+    return [status for status in statuses if status in selected]
+
+
+def confirm_matches(
+    context: Context,
+    model: type[BaseModel],
+    count: int,
+    verb: str,
+    noun: str,
+    submit: Callable[[Any], Awaitable[Done]],
+) -> Form:
+    """Build the form of an action on `count` matches. `model` has the list's filters and a `reason`."""
+    filters = get_filters(context, model)
+    conditions = "; ".join(f"{humanize(name)}: {', '.join(texts)}" for name, texts in filters.items())
+    text = f"{verb} {plural(count, noun)}? " + (f"{conditions}." if filters else "No filter is set.")
+    if count >= MAX_BULK_ROWS:
+        text += " More may match. Repeat this if any remain."
+    fields = [*(Field(name, kind="hidden") for name in filters), REASON]
+    return Form(text, submit, model=model, fields=fields, count=count)
+
+
+def split_batches(ids: list[UUID], size: int) -> list[list[UUID]]:
+    ordered = sorted(ids)  # The lock order.
+    return [ordered[start : start + size] for start in range(0, len(ids), size)]
+
+
+async def _list(
+    context: Context, model: type[BaseModel], list_rows: ListRows, limit: int, **changes: Sequence[str]
+) -> Page[Any]:
+    query: Any = parse(model, get_filters(context, model) | changes)
+    return await list_rows(
+        context.access.conn, context.access.workspace_id, query.filters, PageRequest(limit)
+    )

@@ -1,0 +1,200 @@
+"""Console pages for security advisories, and for the files and URLs that they come from."""
+
+import asyncio
+from pathlib import PureWindowsPath
+from typing import Final
+from uuid import UUID
+
+from api.console.components import (
+    STATUS,
+    Column,
+    ExternalLink,
+    Facts,
+    Filters,
+    Lines,
+    Link,
+    Notice,
+    Pager,
+    Severity,
+    Status,
+    Table,
+    View,
+)
+from api.console.formatting import humanize, with_query
+from api.console.forms import Done, Field, Form, blame, validate
+from api.console.pages.findings import FINDING_COLUMNS
+from api.console.routing import Context, action, page
+from api.dependencies import open_access
+from api.inventory.routes import list_findings
+from api.inventory.schemas import FindingQuery
+from api.knowledge import routes as rest
+from api.knowledge.schemas import SourceQuery, SourceRequest, SubjectQuery
+from api.schemas import Name, RequestModel
+from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
+from runlane.knowledge.queries import ClaimRow, FactRow
+from runlane.knowledge.service import NewSource
+from runlane.workspaces.api_keys import Scope
+
+_EXPLOITATION: Final = {"active": "In the wild", "poc": "Proof of concept", "none": "None known"}
+_ADD: Final = ("/advisories/sources/new", "/advisories/sources/upload")
+_EMPTY: Final = "No advisories yet. Add some to learn which of your services run a vulnerable version."
+
+ADVISORY_COLUMNS: Final = (
+    Column("Severity", lambda row: row.severity and Severity(row.severity), "xs"),
+    Column(
+        "Advisory", lambda row: Link(row.subject, with_query("/advisories/article", subject=row.subject)), "m"
+    ),
+    Column("Title", "title"),
+    Column("Exploitation", lambda row: _EXPLOITATION.get(row.exploitation, row.exploitation), "s"),
+    Column(
+        "Sources",
+        lambda row: Status("disputed" if row.has_conflict else "stale" if row.is_stale else "agreed"),
+        "s",
+    ),
+)
+
+
+class ArticleQuery(RequestModel):
+    subject: Name
+
+
+class UploadForm(RequestModel):
+    file: Name
+    publisher: Name | None = None
+
+
+def _name_document(uri: str) -> str:
+    """Return a URL, or a file's name without the uploader's folders."""
+    return uri if "://" in uri else PureWindowsPath(uri).name
+
+
+def _describe_value(predicate: str, value: str) -> object:
+    if predicate == SEVERITY:
+        return Severity(value)
+    return _EXPLOITATION.get(value, value) if predicate == EXPLOITATION else value
+
+
+@page("/advisories", Scope.KNOWLEDGE_READ, "Advisories")
+async def list_advisories(context: Context) -> View:
+    found = await rest.list_subjects(context.access, context.query(SubjectQuery))
+    table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
+    filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
+    return View("Advisories", [filters, table, Pager(found.next)], actions=_ADD)
+
+
+@page("/advisories/article", Scope.KNOWLEDGE_READ)
+async def show_advisory(context: Context) -> View:
+    subject = await rest.get_subject(context.access, context.query(ArticleQuery).subject)
+    name, findings = subject.subject, None
+    if context.can(Scope.INVENTORY_READ):
+        filters = {"cve" if name.startswith("CVE-") else "check": name}
+        found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": 10}))
+        more = Link("All findings", with_query("/findings", **filters))
+        empty = "No scanned service is known to be affected."
+        findings = Table(found.items, FINDING_COLUMNS, title="In your inventory", empty=empty, more=more)
+    facts = {
+        _label(fact): _describe_fact(fact) for fact in sorted(subject.facts, key=lambda fact: fact.product)
+    }
+    columns = [
+        Column("Publisher", lambda claim: Lines(claim.publisher, _cite(claim))),
+        Column("About", _label, "m"),
+        Column("States", lambda claim: Lines(_describe_value(claim.predicate, claim.value), _quote(claim))),
+        Column("Status", _describe_standing, "s"),
+    ]
+    blocks = [
+        Facts(facts | {"Also known as": subject.aliases}, "Summary")
+        if facts
+        else Notice("No source currently supports a fact about this advisory."),
+        findings,
+        Table(subject.claims, columns, title="Sources", wrap=True),
+    ]
+    title = subject.title if name in subject.title.upper() else f"{name}: {subject.title}".removesuffix(": ")
+    return View(title, blocks)
+
+
+def _label(row: FactRow | ClaimRow) -> str:
+    return humanize(row.predicate) + (f" ({row.product})" if row.product else "")
+
+
+def _describe_fact(fact: FactRow) -> Lines:
+    notes = [
+        f"Other sources say: {', '.join(fact.dissent)}." if fact.dissent else None,
+        fact.reason,
+        "No source has confirmed this recently." if fact.is_stale else None,
+    ]
+    return Lines(
+        [_describe_value(fact.predicate, value) for value in fact.accepted], " ".join(filter(None, notes))
+    )
+
+
+def _cite(claim: ClaimRow) -> list[object]:
+    return [ExternalLink(_name_document(claim.uri)), *([f"page {claim.page}"] if claim.page else [])]
+
+
+def _quote(claim: ClaimRow) -> str | None:
+    return None if claim.locator.startswith("/") or not claim.quote else f"“{claim.quote}”"
+
+
+def _describe_standing(claim: ClaimRow) -> Status:
+    return Status("superseded" if claim.superseded_at else "disputed" if claim.is_dissent else claim.status)
+
+
+@page("/advisories/sources", Scope.KNOWLEDGE_READ, "Sources")
+async def list_sources(context: Context) -> View:
+    found = await rest.list_sources(context.access, context.query(SourceQuery))
+    columns = [
+        STATUS,
+        Column("Source", lambda row: Lines(ExternalLink(_name_document(row.uri)), row.title)),
+        Column("Problems", lambda row: row.reason or row.warnings),
+        Column("Claims", "claims", "xs"),
+        Column("Added", "submitted_at", "s"),
+    ]
+    table = Table(
+        found.items,
+        columns,
+        empty=_EMPTY,
+        actions=lambda row: [f"/advisories/sources/{row.id}/delete"],
+        wrap=True,
+    )
+    return View(
+        "Advisory sources", [Filters(SourceQuery, ["status"]), table, Pager(found.next)], actions=_ADD
+    )
+
+
+@action("/advisories/sources/new", Scope.KNOWLEDGE_WRITE, "Add URL")
+async def add_url(context: Context) -> Form:
+    async def submit(body: SourceRequest) -> Done:
+        await rest.add_source(context.access, body, context.resources)
+        return Done("Source added.", "/advisories/sources")
+
+    fields = [Field("uri", "URL", ""), Field("publisher")]
+    return Form(
+        "The advisory is downloaded now, and again every day.", submit, model=SourceRequest, fields=fields
+    )
+
+
+@action("/advisories/sources/upload", Scope.KNOWLEDGE_WRITE, "Upload advisory", "primary")
+async def upload_advisory(context: Context) -> Form:
+    async def submit(body: UploadForm) -> Done:
+        content = await asyncio.to_thread(context.request.state.body_path.read_bytes)
+        async with open_access(context.request, context.access.principal, Scope.KNOWLEDGE_WRITE) as access:
+            with blame("file"):
+                await rest.store_source(access, NewSource(body.file, content, body.publisher))
+        return Done("Advisory uploaded.", "/advisories/sources")
+
+    formats = f"CVE or OSV JSON, PDF, HTML, Markdown or text. Up to {MAX_DOCUMENT_BYTES >> 20} MiB."
+    fields = [
+        Field("file", help=formats, kind="file"),
+        Field("publisher", help="Cited if the file names none."),
+    ]
+    return Form("A file with the same name is replaced.", submit, model=UploadForm, fields=fields)
+
+
+@action("/advisories/sources/{source_id:uuid}/delete", Scope.KNOWLEDGE_WRITE, "Delete", "danger")
+async def delete_source(context: Context, source_id: UUID) -> Form:
+    source = await rest.get_source(context.access, source_id)
+    return Form(
+        f"Delete {_name_document(source.uri)}? Exposures that no other source supports are resolved.",
+        lambda body: rest.delete_source(context.access, source_id, body.reason),
+        "Source deleted.",
+    )

@@ -1,0 +1,102 @@
+"""Severity counts, filters with counts, search and CSV export of the console's lists."""
+
+import csv
+import io
+import re
+
+import pytest
+
+from api.console.routing import NAVIGATION
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import ConsoleClient, links_of, select, text_of
+
+pytestmark = pytest.mark.integration
+
+
+async def download(console: ConsoleClient, path: str) -> list[dict[str, str]]:
+    response = await console.open(links_of(await console.open(path), ".export")[0])
+    return list(csv.DictReader(io.StringIO(response.text)))
+
+
+async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute(
+        "UPDATE asset_services SET tls = jsonb_build_object('not_after', now() + '9 days') WHERE id = $1",
+        ids["service_id"],
+    )
+    await api.pool.execute("UPDATE vulnerabilities SET due_on = '2020-01-01' WHERE severity = 'medium'")
+    worst, new, certificates, overdue = (
+        [row.css("a")[0].text() for row in table.css("tr")]
+        for table in select(await console.open("/"), ".row tbody")
+    )
+    assert worst == ["shop.acme.test", "ci.acme.test", "files.acme.test", "acme.test"]
+    assert new[0].startswith("Environment file exposed")
+    assert certificates == ["shop.acme.test:443"]
+    assert [name[:17] for name in overdue] == ["Directory listing"]
+    assert text_of(await console.open(f"/runs/{ids['run_id']}"), ".notice").startswith(
+        "8 new findings, 1 critical"
+    )
+    assert "acme.test 1 critical 1 high 1 medium 4 low 1 info" in text_of(await console.open("/runs"))
+    assert "1 medium 1 low 22 443" in text_of(await console.open("/inventory?search=files"))
+    await api.pool.execute("UPDATE vulnerabilities SET status = 'false_positive' WHERE severity = 'medium'")
+    assert text_of(await console.open("/inventory?search=files"), ".counts") == "1 low"
+
+
+async def test_excluded_hosts_say_so(console: ConsoleClient, ids: dict[str, str]) -> None:
+    for value in ("shop.acme.test", "127.9.0.3", ":22"):
+        await console.submit("/scope/exclusions/new", {"value": value})
+    assert "Excluded" in text_of(await console.open(f"/inventory/assets/{ids['asset_id']}"), ".badges")
+    rows = await download(console, "/inventory?sort=value")
+    assert [row["Host"] for row in rows if row["Status"] == "excluded"] == ["ci.acme.test", "shop.acme.test"]
+
+
+@pytest.mark.usefixtures("ids")
+async def test_filters_count_their_matches(
+    api: ApiHarness, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.pool.execute("UPDATE technologies SET name = 'Apache WordPress' WHERE name ILIKE 'jetty'")
+    assert "ci.acme.test:443" in text_of(await console.open("/inventory/services?search=wordpress"))
+    page = await console.open("/inventory/services?technology=nginx")
+    assert text_of(page, "#filter-port label") == "443 (2)"
+    for option in select(page, "#filter-technology option")[1:]:
+        rows = select(
+            await console.open(f"/inventory/services?technology={option.attributes['value']}"), "tbody tr"
+        )
+        assert option.text().endswith(f"({len(rows)})")
+    assert "Apache WordPress (1)" in text_of(page, "#filter-technology")
+    assert text_of(await console.open("/inventory?port=8443"), "#filter-port label") == "22 (4) 443 (4) 8443"
+    monkeypatch.setattr("api.console.filters.MAX_COUNTED_ROWS", 1)
+    assert "Running (1+)" in text_of(await console.open("/runs"), "#filter-status")
+
+
+@pytest.mark.usefixtures("ids")
+async def test_every_list_in_the_menu_can_be_downloaded(console: ConsoleClient) -> None:
+    for path in {path for paths in NAVIGATION.values() for path in paths} - {"/", "/screenshots", "/audit"}:
+        rows = await download(console, path)
+        assert rows, path
+        assert not re.search(r"[A-Z]\w+\(\w+=", str(rows)), path  # A component that was not converted.
+    for path in ("/audit?_csv=1", "/runs?_csv=0", "/runs?_csv=x"):
+        assert (await console.http.get(path)).status_code == 400
+
+
+async def test_csv_has_every_matching_page_and_no_formulas(
+    console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await console.submit("/targets/new", {"text": "\n".join(f"h{n:03}.test,t{n % 2}" for n in range(420))})
+    rows = await download(console, "/targets?tag=t1&sort=value&limit=2")
+    assert [row["Target"] for row in rows] == [f"h{n:03}.test" for n in range(1, 420, 2)]
+    await console.submit("/groups/new", {"name": "=1+1;@x"})
+    assert (await download(console, "/groups"))[0]["Group"] == "'=1+1;'@x"
+    monkeypatch.setattr("api.console.export.MAX_ROWS", 419)
+    assert "Narrow it" in text_of(await console.http.get("/targets?_csv=1"))
+
+
+async def test_a_run_of_a_built_in_definition_is_named_after_its_targets(
+    caller: Caller, console: ConsoleClient
+) -> None:
+    targets = [
+        (await caller.http.post("/v1/targets", json={"value": f"{name}.test"})).json()["id"] for name in "ab"
+    ]
+    await caller.http.post("/v1/runs", json={"definition": "domain_discovery", "targets": targets})
+    assert "Scan of a.test and 1 more" in text_of(await console.open("/runs"))
