@@ -141,7 +141,7 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
                 UNASSIGNED: "Nobody",
             },
             "since": {"24h": "24 hours ago", "7d": "7 days ago", "30d": "30 days ago"},
-            "project": {each.name: each.name for each in projects},
+            "project": {str(each.id): each.name for each in projects},
         },
         counts={
             "severity": counts.severity,

@@ -105,6 +105,8 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     await press(page.locator("#field-reason"), "x")
     await keyboard.press("Enter")
     await expect(page.locator("#flash")).to_have_text("Updated 2 findings.")
+    await expect(tab.row("Git repository")).to_have_count(0)
+    await tab.open("/findings?status=any")
     await expect(tab.row("Git repository")).to_contain_text("False positive")
 
     await press(tab.find("Download report"))

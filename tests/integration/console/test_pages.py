@@ -72,6 +72,8 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
     for stat in select(await console.open("/"), ".stats a"):
         listed = await console.open(str(stat.attributes["href"]).removeprefix("/console"))
+        if listed.url.path.endswith("/findings"):
+            listed = await console.open(f"/findings?{listed.url.query.decode()}&view=list")
         assert len(select(listed, "tbody tr")) == int(stat.css("strong")[0].text()), listed.url
     covered = [find_route(fill_path(path, ids)) for path in CONTENT]
     assert {route.path for route in load_routes() if not route.is_action and route not in covered} == NOT_HTML
