@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,6 +17,7 @@ from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, work_r
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
+from tests.chaos.temporal_cluster import open_cluster
 from tests.chaos.timings import SAMPLES, measure_times
 from tests.e2e.installation import open_installation
 from tests.support.paths import ROOT
@@ -28,14 +30,18 @@ LIMIT_S: Final = 900.0
 """The time limit per 100 injections."""
 
 
-async def _run_registry(seed: int, count: int) -> Outcome:
+async def _run_registry(seed: int, count: int, *, has_cluster: bool) -> Outcome:
     plan = Plan(seed, count)
     with (
         tempfile.TemporaryDirectory(prefix="runlane-chaos-", ignore_cleanup_errors=True) as folder,
         open_engine() as engine,
     ):
-        async with open_installation(Path(folder) / "state", plan.settings(engine)) as installation:
-            return await RegistryChaosRun(installation, plan, engine).run()
+        async with open_cluster(Path(folder) / "temporal") if has_cluster else nullcontext() as cluster:
+            settings = plan.settings(engine) | (
+                {"RUNLANE_TEMPORAL_ADDRESS": cluster.address} if cluster else {}
+            )
+            async with open_installation(Path(folder) / "state", settings) as installation:
+                return await RegistryChaosRun(installation, plan, engine, cluster).run()
 
 
 def _record(seed: int, outcome: Outcome) -> None:
@@ -130,6 +136,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: random")
     parser.add_argument("--kills", type=int, default=0, help="faults to inject per run")
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
+    parser.add_argument(
+        "--temporal-cluster", action="store_true", help="use two production Temporal nodes, and kill one"
+    )
     parser.add_argument("--bus", action="store_true", help="test the event bus instead of the registry")
     parser.add_argument("--events", type=int, default=bus_report.EVENTS, help="events per bus run")
     parser.add_argument("--times", action="store_true", help="measure release and cancel latency instead")
@@ -160,14 +169,14 @@ def main() -> int:
         for seed in seeds
     ]
     print(ledger.summarize(ledger_path))
-    if not (arguments.bus or arguments.kills):
+    if not (arguments.bus or arguments.kills or arguments.temporal_cluster):
         passed.append(_run_recovery(recovery_run.FAILURES))
     return 0 if all(passed) else 1
 
 
 def _report_registry_run(seed: int, arguments: argparse.Namespace) -> bool:
     kills = arguments.kills or INJECTIONS
-    outcome = asyncio.run(_run_registry(seed, kills))
+    outcome = asyncio.run(_run_registry(seed, kills, has_cluster=arguments.temporal_cluster))
     _record(seed, outcome)
     return _report(seed, outcome, LIMIT_S * max(1.0, kills / INJECTIONS))
 

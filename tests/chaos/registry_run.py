@@ -26,6 +26,7 @@ from tests.chaos.fault_injector import RECOVERY_LIMIT_S, FaultInjector
 from tests.chaos.load import ACTED, Load
 from tests.chaos.operators import RandomOperator
 from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
+from tests.chaos.temporal_cluster import TemporalCluster
 from tests.e2e.installation import DATABASE_ERRORS, LARGER_BATCHES, Installation, remaining_problems, until
 from tests.e2e.leftovers import missing_objects
 
@@ -110,7 +111,14 @@ class Outcome:
 class RegistryChaosRun:
     """A run that injects faults into an installation under load and operator activity."""
 
-    def __init__(self, installation: Installation, planned: Plan, engine: Engine) -> None:
+    def __init__(
+        self,
+        installation: Installation,
+        planned: Plan,
+        engine: Engine,
+        cluster: TemporalCluster | None = None,
+    ) -> None:
+        self._cluster = cluster
         self._installation = installation
         self._plan = planned
         self._engine = engine
@@ -138,7 +146,10 @@ class RegistryChaosRun:
         loading = asyncio.create_task(self._load.run())
         acting = asyncio.create_task(operators.run(self._plan.gap_s, stop))
         try:
-            for injection in self._plan.injections(self._engine):
+            for index, injection in enumerate(self._plan.injections(self._engine)):
+                if self._cluster is not None and index == self._plan.count // 2:
+                    self._injector.counts["temporal node SIGKILL"] += 1
+                    await self._check_that(self._cluster.kill_first_node(), "failover")
                 await asyncio.sleep(injection.gap_s)
                 await self._inject(injection)
             await self._injector.wait_for_all()
@@ -268,8 +279,8 @@ class RegistryChaosRun:
         rows = await self._installation.pool.fetch(_NEVER_COMPLETED, ACTED)
         return [f"not completed: {dict(row)}" for row in rows]
 
-    async def _check_that(self, assertion: Awaitable[None]) -> None:
+    async def _check_that(self, assertion: Awaitable[None], phase: str = "at rest") -> None:
         try:
             await assertion
         except (AssertionError, TimeoutError) as error:
-            self._outcome.problems.append(f"at rest: {error!r}"[:2000])
+            self._outcome.problems.append(f"{phase}: {error!r}"[:2000])
