@@ -27,7 +27,7 @@ from api.pauses.schemas import Pause, PauseRequest
 from api.workers import routes as rest
 from api.workers.schemas import Worker
 from runlane.db.crud import require_found
-from runlane.db.pagination import MAX_LIMIT
+from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.registry.fleet.invitations import NewWorkerInvitation
 from runlane.registry.targets.networks import list_networks
 from runlane.workspaces.api_keys import Scope
@@ -69,7 +69,7 @@ async def invite_worker(context: Context) -> Form:
 
     fields = [Field("name"), Field("hours")]
     if context.can(Scope.TARGETS_READ):
-        networks = await list_networks(access.conn, access.workspace_id, PageQuery(limit=MAX_LIMIT).page)
+        networks = await list_networks(access.conn, access.workspace_id, PageRequest(MAX_LIMIT))
         if choices := {network.name: network.name for network in networks.items}:
             fields.insert(1, Field("network", choices=choices))
     text = "You get one command to run on the scan host, which needs only outbound HTTPS to this server."

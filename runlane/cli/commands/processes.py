@@ -101,8 +101,8 @@ def scan(
     ] = "",
 ) -> None:
     """Run a scan worker on this host."""
+    from runlane.cli.invitations import accept_invitation
     from runlane.cli.startup import check_values
-    from runlane.scanner.invitations import accept_invitation
     from runlane.settings import Settings
 
     settings = Settings.load()

@@ -55,8 +55,9 @@ def invite(
     """Print the command that enrolls one scan worker."""
     from runlane.settings import Settings
 
-    body = {"name": name, "network": network, "hours": hours}
-    if workspace or (not os.environ.get("RUNLANE_API_KEY") and Settings.load().database_system_url):
+    body: Json = {"name": name, "network": network, "hours": hours}
+    has_key = os.environ.get("RUNLANE_API_KEY") or os.environ.get("RUNLANE_PROFILE")
+    if workspace or (not has_key and Settings.load().database_system_url):
         created = keys.create_worker_invitation(workspace or "default", body)
     else:
         with open_client() as client:

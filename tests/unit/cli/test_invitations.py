@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from runlane.cli.invitations import accept_invitation
 from runlane.core.errors import Invalid
 from runlane.core.invitation_tokens import InvitationToken
 from runlane.scanner.credentials import SavedCredential, save_credential
-from runlane.scanner.invitations import accept_invitation
 from runlane.settings import Settings
 
 TOKEN = InvitationToken(url="https://runlane.test", key="rl_one")
