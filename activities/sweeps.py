@@ -37,7 +37,7 @@ from runlane.registry.inventory import staleness, triage
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage, keys_older_than, parse_workspace_id
-from runlane.work import sweeps
+from runlane.work import sweeps, triggers
 
 log = structlog.get_logger(__name__)
 
@@ -128,6 +128,7 @@ class SweepActivities:
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
             SweepPart.DELETED_WORKSPACES: self._purge_workspaces,
+            SweepPart.SCHEDULED_WORK: self._enqueue_scheduled,
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
@@ -197,6 +198,11 @@ class SweepActivities:
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = await nudge(conn, PAGE_SIZE)
         return SweepPartResult(nudged, nudged)
+
+    async def _enqueue_scheduled(self, _cursor: str) -> SweepPartResult:
+        async with self._pool.acquire() as conn, conn.transaction():
+            count = await triggers.enqueue_scheduled(conn, await conn.fetchval("SELECT now()"))
+        return SweepPartResult(count, count)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
         """Make scan jobs and queued Temporal requests due now if their due time is implausibly far away.

@@ -2,30 +2,37 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from typing import Final
 from uuid import uuid4
 
 import structlog
 
+from runlane.core.backoff import pause
+from runlane.core.errors import Invalid
 from runlane.core.tasks import run_supervised, unless_stopped
-from runlane.db.connection import open_pool
+from runlane.db.connection import Pool, open_pool
+from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.knowledge import worker as knowledge
 from runlane.settings import Settings
-from runlane.work.claims import PLANNER_SETTINGS
+from runlane.work import applications
+from runlane.work.claims import PLANNER_SETTINGS, find_lanes
 from runlane.work.functions import WorkerFunctions
-from runlane.work.registry import register_kinds
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.liveness import LOCK_FOLDER, hold_lock, watch_for_dead_workers
 from runlane.work.runner.process import Program
-from runlane.work.runner.programs import built_in_program, load_application
+from runlane.work.runner.programs import built_in_program, load_application, read_modification_times
 from runlane.worker import connect_database, monitor_database
 from runlane_sdk.kinds import ClaimLane
 
 log = structlog.get_logger(__name__)
+
+RELOAD_INTERVAL: Final = timedelta(seconds=1)
 
 
 def build_functions(settings: Settings) -> WorkerFunctions:
@@ -45,14 +52,26 @@ async def register_application(settings: Settings) -> Program:
     From then on, the API accepts items of these kinds.
 
     Raises:
-        Invalid: The modules cannot be loaded (`kind.application`).
+        Invalid: The modules cannot be loaded, or a name belongs to another application (`kind.application`).
     """
-    modules = settings.work_apps.replace(",", " ").split()
+    modules, loader = settings.work_apps.replace(",", " ").split(), uuid4().hex
     program = await load_application(
-        modules, settings.work_app_dir, settings.work_python, settings.work_process_limits
+        modules,
+        settings.work_app_dir,
+        settings.work_python,
+        settings.work_process_limits,
+        settings.work_app_name,
     )
-    async with await connect_database(settings, "runlane-work") as pool, pool.acquire() as conn:
-        await register_kinds(conn, program.kinds)
+    async with (
+        await connect_database(settings, "runlane-work") as pool,
+        pool.acquire() as conn,
+        conn.transaction(),
+    ):
+        await applications.register_kinds(conn, program.kinds, loader, program.origin)
+        await applications.mark_stopped(conn, loader)
+        if others := await applications.find_other_origins(conn, loader):
+            remedy = "If these are different applications, set RUNLANE_WORK_APP_NAME in each."
+            log.warning("work_tasks_shared", origin=program.origin, others=others, remedy=remedy)
     return program
 
 
@@ -62,10 +81,57 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     Raises:
         Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.
     """
-    slots = WorkerSlots.with_defaults(settings.work_slots, settings.work_extraction_slots)
-    programs = [built_in_program()]
-    if settings.work_apps:
-        programs.append(await unless_stopped(register_application(settings), stop))
+    lanes = settings.work_lanes.replace(",", " ").split()
+    reserved = 0 if lanes and ClaimLane.EXTRACTION not in lanes else settings.work_extraction_slots
+    slots = WorkerSlots.with_defaults(settings.work_slots, reserved)
+    versions = _load_versions(settings, stop)
+    application = await unless_stopped(anext(versions), stop)
+    while not stop.is_set():
+        async with _serve(settings, application, slots, lanes, stop):
+            application = await anext(versions, None)
+
+
+async def _load_versions(settings: Settings, stop: asyncio.Event) -> AsyncIterator[Program | None]:
+    """Yield the application, and with `work_reload` each edited version that loads, until `stop` is set."""
+    if not (settings.work_reload and settings.work_apps):
+        yield await register_application(settings) if settings.work_apps else None
+        await stop.wait()
+        return
+    read_times = partial(read_modification_times, settings.work_app_dir)
+    times = await asyncio.to_thread(read_times)
+    yield await register_application(settings)
+    while not stop.is_set():
+        previous, times = times, await asyncio.to_thread(read_times)
+        if times != previous:
+            try:
+                yield await register_application(settings)
+            except Invalid as error:
+                log.warning("work_reload_failed", reason=error.detail)
+        await pause(RELOAD_INTERVAL, stop)
+
+
+async def _keep_registered(
+    pool: Pool, executor: WorkExecutor, program: Program, lanes: Sequence[str]
+) -> None:
+    while True:
+        async with pool.acquire() as conn, conn.transaction():
+            await applications.register_kinds(conn, program.kinds, executor.worker, program.origin, lanes)
+            executor.add_lanes(await find_lanes(conn))
+        await asyncio.sleep(applications.HEARTBEAT_INTERVAL.total_seconds())
+
+
+@asynccontextmanager
+async def _serve(
+    settings: Settings,
+    application: Program | None,
+    slots: WorkerSlots,
+    lanes: Sequence[str],
+    stop: asyncio.Event,
+) -> AsyncIterator[None]:
+    """Run items while the block is open, and then drain."""
+    programs = [built_in_program(), *filter(None, [application])]
+    if unused := set(lanes).difference(kind.lane for program in programs for kind in program.kinds):
+        log.warning("work_lanes_without_tasks", lanes=sorted(unused))
     pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
     function_pool = await open_pool(
         settings.database_system_url,
@@ -86,6 +152,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
         process_limits=settings.work_process_limits,
         max_prefetch=settings.work_max_prefetch,
         lock_fd=lock.enter_context(hold_lock(lock_folder, incarnation)),
+        lanes=lanes,
     )
     recover = partial(watch_for_dead_workers, pool, lock_folder)
     try:
@@ -93,13 +160,19 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(lane)) for lane in ClaimLane]
             loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
+            if application:
+                renew = partial(_keep_registered, pool, executor, application, lanes)
+                loops.append(asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient)))
             try:
                 with monitor_database(pool):
-                    await stop.wait()
+                    yield
             finally:
                 for loop in loops:
                     loop.cancel()
             await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
+        with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
+            async with asyncio.timeout(3), pool.acquire() as conn:
+                await applications.mark_stopped(conn, incarnation)
         log.info("worker_stopped", worker="work")
     finally:
         lock.close()

@@ -414,6 +414,15 @@ class Settings(BaseSettings):
         ProcessLimits().idle_s, ge=0, description="Seconds after which an idle handler process ends."
     )
     work_apps: str = Field("", description="Comma-separated modules with an application's tasks.")
+    work_app_name: str = Field(
+        "",
+        description="Application that owns those tasks. Defaults to the project's name in pyproject.toml, "
+        "or else to each task's top-level package.",
+    )
+    work_lanes: str = Field(
+        "", description="Comma-separated lanes that a queue worker serves. Empty for all."
+    )
+    work_reload: bool = Field(False, description="Reload the tasks when their files change. For development.")
     work_app_dir: Path = Field(Path(), description="Directory from which those modules are imported and run.")
     work_python: str = Field(
         "", description="Interpreter for those modules. Defaults to the directory's .venv, or else Runlane's."

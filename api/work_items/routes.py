@@ -41,7 +41,7 @@ from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.work import admin, dead_letters, enqueue, queries
 from runlane.work.kinds import AnyKind, AttemptLimits
-from runlane.work.model import NewItem
+from runlane.work.model import NewItem, get_limit_key
 from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
 
@@ -85,10 +85,7 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Count work items, grouped by kind, status and lane.
-
-    The lane is `extraction` for items that extract facts from documents, and `general` for all others.
-    """
+    """Count work items, grouped by kind, status and lane (named queue)."""
     found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
@@ -189,6 +186,9 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
     return [
         WorkKindInfo(
             name=kind.name,
+            application=getattr(kind, "application", None),
+            cron=kind.cron,
+            on=list(kind.on),
             lane=kind.lane,
             priority=kind.priority,
             lease_s=kind.lease.total_seconds(),
@@ -207,6 +207,8 @@ def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mappin
         priority=kind.priority if item.priority is None else item.priority,
         payload=payload,
         key=item.key,
+        release_key=item.release_key,
+        limit_key=get_limit_key(kind, payload),
         source=item.source,
         run_after=item.run_after,
         delay=timedelta(seconds=item.delay_s),

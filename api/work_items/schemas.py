@@ -16,7 +16,7 @@ from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
-from runlane_sdk.kinds import PRIORITIES, ClaimLane
+from runlane_sdk.kinds import KIND_NAME, LANE_NAME, PRIORITIES
 
 
 def _strip_prefix(value: object) -> object:
@@ -28,7 +28,8 @@ _ItemIdText = Annotated[str, Field(pattern=f"^({names.WORK_ID_PREFIX})?[0-9a-fA-
 ItemId = Annotated[UUID, BeforeValidator(_strip_prefix, json_schema_input_type=_ItemIdText)]
 """An item's UUID, optionally in the specification's form `work_item:<uuid>`."""
 
-KindName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_]*$")]
+KindName = Annotated[str, Field(max_length=64, pattern=KIND_NAME)]
+LaneName = Annotated[str, Field(max_length=64, pattern=LANE_NAME)]
 ReasonName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_.]*$")]
 Text = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_KEY_LENGTH)]
 ItemIndex = Annotated[int, Field(ge=0, lt=MAX_ITEMS_PER_REQUEST, strict=True)]
@@ -39,7 +40,7 @@ class WorkQuery(PageQuery):
 
     status: WorkStatus | None = None
     kind: KindName | None = Field(None, description="Only items of this kind.")
-    lane: ClaimLane | None = None
+    lane: LaneName | None = Field(None, description="Only items in this named queue.")
     source: Text | None = Field(None, description="Only items with this source label.")
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
     since: Timestamp | None = Field(None, description="Only items enqueued at or after this time.")
@@ -64,7 +65,7 @@ class RetryWorkItemsRequest(ReasonRequest):
 
     ids: Annotated[list[ItemId], Field(max_length=CHUNK_SIZE)] | None = None
     kind: KindName | None = None
-    lane: ClaimLane | None = None
+    lane: LaneName | None = None
     source: Text | None = None
 
     @property
@@ -98,6 +99,7 @@ class NewWorkItem(RequestModel):
         description="Dependencies, as item ids or zero-based indexes in this request.",
     )
     key: Text | None = Field(None, description="Idempotency key. It never expires.")
+    release_key: bool = Field(False, description="Take `key` from an earlier item if that item has ended.")
     source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
     priority: int | None = Field(
         None,
@@ -171,6 +173,7 @@ class WorkItem(ResponseModel):
     lease_expires_at: datetime | None
     reason: str | None = Field(description="Why the item failed or was cancelled.")
     last_error: str | None
+    warning: str | None = Field(description="Why no running worker can run this item, if that is so.")
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None
@@ -241,7 +244,7 @@ class WorkItemDetail(WorkItem):
     progress: object
     attempt_history: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
     dead_letters: list[WorkDeadLetterSummary]
-    dependencies: list[RelatedWorkItem]
+    dependencies: list[RelatedWorkItem] = Field(description="The first 1,000 items that this one depends on.")
     dependents: list[RelatedWorkItem] = Field(description="The first 1,000 items that depend on this one.")
     blocked_by: list[WorkItemBlocker] = Field(
         description="Direct and indirect dependencies that block this item."
@@ -249,10 +252,7 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of work items that have the same kind, status and lane.
-
-    `lane` is `extraction` for items that extract facts from documents, and `general` for all others.
-    """
+    """The number of work items that have the same kind, status and lane (named queue)."""
 
     lane: str
     kind: str
@@ -271,7 +271,10 @@ class WorkKindInfo(ResponseModel):
     """A type of work item, with the limits that apply to it."""
 
     name: str
-    lane: ClaimLane
+    application: str | None = Field(description="The owner of the kind, or null if it is built in.")
+    cron: str | None
+    on: list[str] = Field(description="The event types for which items are enqueued.")
+    lane: str
     priority: int
     lease_s: float
     timeout_s: float

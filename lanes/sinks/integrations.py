@@ -1,6 +1,6 @@
 """The event consumer that queues events for delivery to integrations, such as webhooks.
 
-A Temporal workflow sends the queued events later.
+A Temporal workflow sends the queued events later. Tasks that subscribe to them are enqueued here too.
 """
 
 from collections.abc import Sequence
@@ -10,6 +10,7 @@ from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
 from runlane.events.policy import is_deliverable
 from runlane.integrations import deliveries
+from runlane.work import triggers
 
 
 class IntegrationsSink(Sink):
@@ -22,9 +23,15 @@ class IntegrationsSink(Sink):
         return await deliveries.choose_batch_size(conn, events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return only the events whose workspace already had an integration when the event occurred."""
+        """Return only the events for which there was already an integration or a task when they occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
-        return [e for e in events if (start := since.get(e.envelope.workspace_id)) and e.time >= start]
+        for_tasks = {event.sequence for event, _ in await triggers.match_events(conn, events)}
+        return [
+            e
+            for e in events
+            if e.sequence in for_tasks or ((start := since.get(e.envelope.workspace_id)) and e.time >= start)
+        ]
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await deliveries.enqueue_deliveries(conn, [deliveries.OutboundEvent(event) for event in events])
+        await triggers.enqueue_for_events(conn, events)

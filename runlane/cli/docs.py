@@ -11,7 +11,7 @@ from runlane.events.schemas import asyncapi_document, event_schemas
 from runlane.settings import Settings, example_environment
 from runlane.tools.checks.docs import render_checks
 from runlane.tools.connectors.manifest import manifest_schema
-from runlane.work.docs import render_kinds
+from runlane.work.docs import render_event_classes, render_kinds
 
 
 def generated_documents() -> Mapping[Path, str]:
@@ -25,6 +25,7 @@ def generated_documents() -> Mapping[Path, str]:
         Path("docs/generated/asyncapi.json"): asyncapi_document(),
         Path("docs/generated/states.md"): render_states(),
         Path("docs/generated/kinds.md"): render_kinds(),
+        Path("sdk/runlane_sdk/events.py"): render_event_classes(),
         Path(".env.example"): example_environment(),
     }
 

@@ -23,6 +23,7 @@ AppDir = Annotated[
     Path | None,
     typer.Option("--app-dir", exists=True, file_okay=False, help="Directory to import --app from."),
 ]
+Reload = Annotated[bool, typer.Option("--reload", help="Reload the tasks when their files change.")]
 AppPython = Annotated[
     str | None, typer.Option("--python", help="Interpreter for --app; defaults to its directory's .venv.")
 ]
@@ -138,10 +139,23 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
     typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)
 
 
-def export_app_options(apps: list[str] | None, directory: Path | None, python: str | None) -> None:
+def export_app_options(
+    apps: list[str] | None,
+    directory: Path | None,
+    python: str | None,
+    *,
+    lanes: list[str] | None = None,
+    reload: bool = False,
+) -> None:
     """Set the `RUNLANE_WORK_*` environment variables that tell workers where the user's task code is.
 
     Child processes inherit the variables. If an argument is None, its variable is not changed.
     """
-    values = {"APPS": ",".join(apps or ()), "APP_DIR": directory, "PYTHON": python}
+    values = {
+        "APPS": ",".join(apps or ()),
+        "APP_DIR": directory,
+        "PYTHON": python,
+        "LANES": ",".join(lanes or ()),
+        "RELOAD": reload,
+    }
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})

@@ -71,6 +71,15 @@ def is_deliverable(event_type: str) -> bool:
     return is_subscribed(Lane.INTEGRATIONS, event_type) and not event_type.startswith(_CAUSED_BY_DELIVERIES)
 
 
+def starts_tasks(event_type: str) -> bool:
+    """Return whether tasks may subscribe to an event type. The routine events of work items would loop."""
+    return is_deliverable(event_type) and event_type not in (
+        "work_item.done",
+        "work_item.retried",
+        "work_item.released",
+    )
+
+
 AUDIT_ACTIONS: Final = frozenset(
     (
         "api_key.created",

@@ -39,6 +39,7 @@ class SweepPart(StrEnum):
     OLD_ROWS = "old_rows"
     DELETED_WORKSPACES = "deleted_workspaces"
     WAITING_WORK = "waiting_work"
+    SCHEDULED_WORK = "scheduled_work"
     ENDED_WORK = "ended_work"
     EXPOSURES = "exposures"
     KNOWLEDGE = "knowledge"
@@ -88,6 +89,8 @@ _ALL: Final = (
     ),
     Sweep("firings", 2 * MINUTE, (SweepPart.MISSED_FIRINGS,), "Record missed firings and resync schedules."),
     Sweep("workspaces", MINUTE, (SweepPart.DELETED_WORKSPACES,), "Stop and purge deleted workspaces."),
+    # The offset allows for a database clock that is slightly behind Temporal's.
+    Sweep("cron", MINUTE, (SweepPart.SCHEDULED_WORK,), "Enqueue periodic tasks.", at=timedelta(seconds=1)),
     Sweep("aging", MINUTE, (SweepPart.WAITING_WORK,), "Raise the priority of waiting work items."),
     Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),

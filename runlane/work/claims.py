@@ -18,7 +18,7 @@ recorded starting it (see `runlane.work.leases.record_start`).
 Source: work queue specification, "Lease-Based Claiming".
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -26,7 +26,7 @@ from runlane.bus import outbox
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
-from runlane.work import events
+from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.kinds import eligible_lanes
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
@@ -111,7 +111,10 @@ lost AS MATERIALIZED (
 )
 """
 
-_IS_ELIGIBLE: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
+_IS_ELIGIBLE: Final = """
+w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])
+  AND ($1 = ANY(w.refused_by)) IS NOT TRUE AND {has_capacity}
+"""
 _IS_DUE: Final = (
     f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 )
@@ -138,11 +141,12 @@ suspects AS MATERIALIZED (
 
 # The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
 # nothing and the caller runs it again.
-_CLAIM: Final = f"""
-WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
-  SELECT n.* FROM unnest($8::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.format(after="true")}) AS n
+_CLAIM_TEMPLATE: Final = f"""
+WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
+  SELECT n.* FROM unnest($8::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.replace("{after}", "true")}) AS n
   UNION ALL
-  SELECT n.* FROM queues q, LATERAL ({_NEXT_HEAD.format(after="w.workspace_id > q.workspace_id")}) AS n
+  SELECT n.* FROM queues q,
+    LATERAL ({_NEXT_HEAD.replace("{after}", "w.workspace_id > q.workspace_id")}) AS n
 ), heads AS (
   SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, priority DESC, run_after, id
 ), busy AS MATERIALIZED (
@@ -153,16 +157,16 @@ WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
   FROM heads h LEFT JOIN busy b USING (workspace_id)
   ORDER BY running, recency, h.run_after, h.id LIMIT $5::bigint
 ), ranked AS MATERIALIZED (
-  SELECT c.workspace_id, c.recency, i.id, i.run_after, c.running + row_number() OVER (
+  SELECT c.workspace_id, c.recency, i.id, i.run_after, i.kind, i.limit_key, c.running + row_number() OVER (
       PARTITION BY c.workspace_id ORDER BY i.priority DESC, i.run_after, i.id) AS place
   FROM chosen c, unnest($8::text[]) AS q (lane), LATERAL (
-    SELECT w.id, w.priority, w.run_after FROM work_items w
+    SELECT w.id, w.priority, w.run_after, w.kind, w.limit_key FROM work_items w
     WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {_IS_DUE}
     ORDER BY w.priority DESC, w.run_after, w.id LIMIT $5::bigint
   ) AS i
   ORDER BY place, c.recency, i.run_after, i.id LIMIT $5::bigint
 ), taken AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, r.place, r.recency FROM ranked r
+  SELECT w.workspace_id, w.id, r.place, r.recency FROM {{admitted}} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
     AND NOT EXISTS (SELECT FROM lost)
@@ -185,6 +189,12 @@ FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.place, c.recency, c.run_after, c.id
 """
+_CLAIM: Final = _CLAIM_TEMPLATE.format(limit_parts="", has_capacity="true", admitted="ranked")
+_CLAIM_WITH_LIMITS: Final = _CLAIM_TEMPLATE.format(
+    limit_parts=f"{limits.USAGE.format(rules='$11')}, {limits.RECORD_STARTS},",
+    has_capacity=limits.HAS_CAPACITY,
+    admitted=limits.ADMITTED,
+)
 
 
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
@@ -195,6 +205,8 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
 
     Not idempotent: if the response is lost, the items can be claimed again only after their leases expire.
     """
+    if request.limits:
+        request = await limits.lock_limited_kinds(conn, request)
     claimed: list[ClaimedItem] = []
     for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
         rows = await _recover_or_claim(conn, request, lane, MAX_RECOVERED_PER_CLAIM)
@@ -217,9 +229,10 @@ async def _recover_or_claim(
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())
     values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
-    return await conn.fetch(
-        _CLAIM, *values, eligible_lanes(lane), request.is_prefetch, request.recent_workspaces
-    )
+    arguments = (*values, eligible_lanes(lane, request.lanes), request.is_prefetch, request.recent_workspaces)
+    if request.limits:
+        return await conn.fetch(_CLAIM_WITH_LIMITS, *arguments, request.limits)
+    return await conn.fetch(_CLAIM, *arguments)
 
 
 def _recovery_event(row: Record) -> Envelope:
@@ -229,28 +242,41 @@ def _recovery_event(row: Record) -> Envelope:
 
 
 _IS_WAITING: Final = f"""
-{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[]) AND NOT (
+{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[])
+AND ($4 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
     SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """
 
 # Leases of all lanes count, because every claim recovers them all. The limits on `run_after` let a skip scan
 # of work_items_runnable pass over each queue's delayed items.
-_NEXT_DUE: Final = f"""
+_NEXT_DUE_TEMPLATE: Final = f"""
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp())
   THEN interval '0'
   ELSE least(
+    {{next_check}},
     (SELECT min(w.run_after) FROM work_items w
      WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $5::interval),
     (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $3::interval
   ) - statement_timestamp()
 END
 """
+_NEXT_DUE: Final = _NEXT_DUE_TEMPLATE.format(has_capacity="true", next_check="NULL")
+_NEXT_DUE_WITH_LIMITS: Final = f"WITH {limits.USAGE.format(rules='$6')}" + _NEXT_DUE_TEMPLATE.format(
+    has_capacity=limits.HAS_CAPACITY, next_check=limits.NEXT_CHECK
+)
 
 
 async def time_until_due(
-    conn: Connection, worker: str, lane: str, kinds: Sequence[str], *, horizon: timedelta
+    conn: Connection,
+    worker: str,
+    lane: str,
+    kinds: Sequence[str],
+    *,
+    horizon: timedelta,
+    lanes: Sequence[str] = tuple(ClaimLane),
+    rules: Sequence[Mapping[str, object]] = (),
 ) -> timedelta | None:
     """Return the time until this worker can next claim a work item, or None if no item is expected.
 
@@ -258,6 +284,25 @@ async def time_until_due(
     an item is due now, although another worker may claim it first. Items that are delayed by more than
     `horizon` are ignored, so that the cost does not grow with their number.
     """
-    values = (eligible_lanes(lane), list(kinds), GRACE, worker, horizon)
-    due: timedelta | None = await conn.fetchval(_NEXT_DUE, *values)
+    values = (eligible_lanes(lane, lanes), list(kinds), GRACE, worker, horizon)
+    due: timedelta | None = await (
+        conn.fetchval(_NEXT_DUE_WITH_LIMITS, *values, rules) if rules else conn.fetchval(_NEXT_DUE, *values)
+    )
     return due
+
+
+# Reads one entry of work_items_runnable per lane.
+_LANES: Final = f"""
+WITH RECURSIVE lanes AS (
+  SELECT '' AS lane
+  UNION ALL
+  SELECT (SELECT min(w.lane) FROM work_items w WHERE {RUNNABLE_WORK} AND w.lane > l.lane)
+  FROM lanes l WHERE l.lane IS NOT NULL
+)
+SELECT lane FROM lanes WHERE lane <> ''
+"""
+
+
+async def find_lanes(conn: Connection) -> list[str]:
+    """Return the lanes that have runnable items."""
+    return await query.fetch_values(conn, _LANES)

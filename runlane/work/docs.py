@@ -1,9 +1,11 @@
-"""Generator of the reference page for the built-in work kinds."""
+"""Generator of the reference page for the built-in work kinds, and of the SDK's event classes."""
 
 import inspect
 from datetime import timedelta
-from typing import cast
+from typing import Any, cast
 
+from runlane.events.catalog import LEAVES
+from runlane.events.policy import starts_tasks
 from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits
 from runlane_sdk.kinds import Payload, WorkKind
 
@@ -53,3 +55,28 @@ def _describe_type(schema: dict[str, object]) -> str:
     if schema["type"] == "array":
         return f"{schema['minItems']} to {schema['maxItems']} ids"
     return f"text of at most {schema['maxLength']} characters" if "maxLength" in schema else "an id"
+
+
+def render_event_classes() -> str:
+    """Render `runlane_sdk.events`, which has a class for each event type that tasks can subscribe to."""
+    parts = [
+        "# Generated from the event catalog by `runlane docs`. Do not edit.\n"
+        '"""The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""\n\n'
+        "from typing import Any\nfrom uuid import UUID\n\nfrom runlane_sdk.models import EventPayload"
+    ]
+    for name in sorted(filter(starts_tasks, LEAVES)):
+        lines = [f"class {name.title().replace('.', '').replace('_', '')}(EventPayload):"]
+        for field, schema in LEAVES[name].payload.model_json_schema()["properties"].items():
+            hint = _python_type(schema)
+            lines.append(f"    {field}: {hint}{' = None' if hint.endswith('None') else ''}")
+        parts.append("\n".join(lines))
+    return "\n\n\n".join(parts) + "\n"
+
+
+def _python_type(schema: dict[str, Any]) -> str:
+    if "anyOf" in schema:
+        return " | ".join(dict.fromkeys(map(_python_type, schema["anyOf"])))
+    if "items" in schema:
+        return f"list[{_python_type(schema['items'])}]"
+    names = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
+    return "UUID" if schema.get("format") == "uuid" else names.get(schema.get("type", ""), "Any")

@@ -83,6 +83,8 @@ def _item_errors(items: Sequence[NewItem]) -> dict[str, str]:
         for name, text in (("key", item.key), ("source", item.source)):
             if text is not None and (not 1 <= len(text) <= MAX_KEY_LENGTH or is_unstorable(text)):
                 errors[f"items.{index}.{name}"] = f"Use 1 to {MAX_KEY_LENGTH} valid characters, without NUL."
+        if item.release_key and item.key is None:
+            errors[f"items.{index}.release_key"] = "There is no key to release. Set `key` too."
         if item.run_after is not None and item.run_after.tzinfo is None:
             errors[f"items.{index}.run_after"] = "The timestamp must include a time zone."
     return errors
@@ -158,6 +160,16 @@ _FIND_BY_KEY: Final = """
 SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
 """
 
+# coalesce() keeps the planner on work_items_key instead of the index of all ended items.
+_RELEASE_KEYS: Final = """
+WITH ended AS MATERIALIZED (
+  SELECT id FROM work_items
+  WHERE workspace_id = $1 AND key = ANY($2::text[]) AND coalesce(ended_at IS NOT NULL, false)
+  ORDER BY key FOR NO KEY UPDATE
+)
+UPDATE work_items w SET key = NULL, body_hash = NULL FROM ended e WHERE w.workspace_id = $1 AND w.id = e.id
+"""
+
 _LOCK_DEPENDENCIES: Final = """
 SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
 """
@@ -167,14 +179,14 @@ SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[
 _INSERT_TEMPLATE: Final = f"""
 WITH inserted AS (
   INSERT INTO work_items
-    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
+    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after, limit_key)
   SELECT $1, i.id, i.kind, i.lane,
     CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
     i.priority, i.key, i.body_hash, i.source, coalesce(i.open_deps, 0),
-    coalesce(i.run_after, clock.at + i.delay, clock.at)
+    coalesce(i.run_after, clock.at + i.delay, clock.at), jsonb_hash_extended(i.limit_key::jsonb, 0)
   FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
-              $10::timestamptz[], $11::interval[])
-    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
+              $10::timestamptz[], $11::interval[], $12::text[])
+    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay, limit_key),
     (SELECT clock_timestamp() AS at) AS clock
   ORDER BY i.key, i.id
   {{on_conflict}}
@@ -182,7 +194,7 @@ WITH inserted AS (
 ), details AS (
   INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
   SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
-  FROM unnest($2::uuid[], $12::text[], $13::text[]) AS d (id, payload, provenance)
+  FROM unnest($2::uuid[], $13::text[], $14::text[]) AS d (id, payload, provenance)
   WHERE (SELECT count(*) FROM inserted) = cardinality($2)
 )
 SELECT count(*), CASE WHEN min(open_deps) = 0 THEN pg_notify('{names.WORK_CHANNEL}', '') END FROM inserted
@@ -195,9 +207,9 @@ _INSERT_KEYED_ITEMS: Final = _INSERT_TEMPLATE.format(
 )
 
 _INSERT_EDGES: Final = """
-INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
-SELECT $1, e.item_id, e.dep_id, CASE WHEN e.is_done THEN clock_timestamp() END
-FROM unnest($2::uuid[], $3::uuid[], $4::bool[]) AS e (item_id, dep_id, is_done)
+INSERT INTO work_item_edges (workspace_id, item_id, dep_id, ordinal, satisfied_at)
+SELECT $1, e.item_id, e.dep_id, e.ordinal, CASE WHEN e.is_done THEN clock_timestamp() END
+FROM unnest($2::uuid[], $3::uuid[], $4::bool[]) WITH ORDINALITY AS e (item_id, dep_id, is_done, ordinal)
 """
 
 NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
@@ -211,7 +223,7 @@ class _KeyConflict(Exception):
 async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[EnqueueResult]:
     """Enqueue all items or none. Return one result per item, in order.
 
-    If an identical item with the same idempotency key exists, it is returned instead; keys never expire. A
+    If an identical item with the same idempotency key exists, it is returned instead (see `release_key`). A
     dependency that is already done does not delay the new item. A failed or cancelled dependency keeps the
     new item pending.
 
@@ -222,6 +234,8 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     plan = make_plan(items)
     if not plan.hashes:
         return await _write(conn, workspace_id, plan, {})
+    if released := [item.key for item in items if item.release_key]:
+        await conn.execute(_RELEASE_KEYS, workspace_id, released)
     while True:  # Terminates, because each retry finds the key that caused the previous conflict.
         existing = await _find_existing(conn, workspace_id, plan)
         try:
@@ -330,6 +344,7 @@ async def _insert_items(
         [open_deps.get(item_id) for item_id in ids],
         [item.run_after for item in items],
         [item.delay for item in items],
+        [item.limit_key for item in items],
     ]
     inserted = await conn.fetchval(
         _INSERT_KEYED_ITEMS if any(keys) else _INSERT_ITEMS,

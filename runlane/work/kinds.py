@@ -3,11 +3,13 @@
 Source: work queue specification, "Active Work Kinds" and "Priority".
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, TypeAlias
 
 from runlane.work import payloads
+from runlane.work.retry_backoff import BASE_DELAY
 from runlane_sdk.kinds import ClaimLane, KindSpec, Payload, WorkKind
 
 AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
@@ -18,25 +20,26 @@ EXTRACTION_SLOTS: Final = 3
 MAX_PREFETCH: Final = 256
 
 
-def eligible_lanes(lane: str) -> list[str]:
-    """Return the classes of work item (lanes) that one group of worker slots can run.
+def eligible_lanes(lane: str, served: Sequence[str]) -> list[str]:
+    """Return those of a worker's lanes (named queues) that one group of its slots can run.
 
-    If `lane` is `general`, the slots run both `general` and `extraction` items. If it is `extraction`, they
-    run only `extraction` items, which extract facts from documents.
+    If `lane` is `general`, the slots run all of them. If it is `extraction`, they run only that lane.
     """
-    return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
+    return [each for each in served if lane in (ClaimLane.GENERAL, each)]
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptLimits:
-    """The maximum number of attempts for an item, and the timeout of each."""
+    """The maximum number of attempts for an item, the timeout of each, and the first retry delay."""
 
     max_attempts: int = MAX_ATTEMPTS
     timeout: timedelta = ITEM_TIMEOUT
+    backoff: timedelta = BASE_DELAY
 
     def for_kind(self, kind: AnyKind) -> "AttemptLimits":
         """Return the limits for a kind of work item, using this object's values where the kind sets none."""
-        return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout)
+        backoff = self.backoff if kind.backoff is None else kind.backoff
+        return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout, backoff)
 
 
 @dataclass(frozen=True, slots=True)

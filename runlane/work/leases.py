@@ -9,7 +9,7 @@ from runlane.bus import outbox
 from runlane.db.connection import Connection
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, encode_progress
+from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, clean_error, encode_progress
 from runlane.work.states import GRACE, RUNNING_WORK, WorkStatus, WorkVerb, row_allows_sql
 
 LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '200ms'"
@@ -76,6 +76,13 @@ FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
 RETURNING w.id
 """
 
+_RECORD_REFUSAL: Final = """
+WITH noted AS (
+  UPDATE work_item_details SET last_error = $3 WHERE workspace_id = $1 AND item_id = $2
+)
+UPDATE work_items SET refused_by = worker || refused_by[:999] WHERE workspace_id = $1 AND id = $2
+"""
+
 _RECORD_START: Final = """
 UPDATE work_attempts SET may_be_unstarted = false
 WHERE workspace_id = $1 AND item_id = $2 AND token = $3 AND ended_at IS NULL
@@ -117,6 +124,11 @@ async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID
     if rows:
         await conn.execute(NOTIFY_WORKERS)
     return {row["id"] for row in rows}
+
+
+async def record_refusal(conn: Connection, ref: ClaimRef, error: str) -> None:
+    """Keep a worker from claiming an item again, in the transaction in which it has released the item."""
+    await conn.execute(_RECORD_REFUSAL, ref.workspace_id, ref.id, clean_error(error))
 
 
 async def expire_leases(conn: Connection, worker: str) -> int:

@@ -35,13 +35,13 @@ FROM live GROUP BY lane
 async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
     """Return Prometheus gauges for unfinished work items, such as the number that are due or running.
 
-    Each gauge has a `lane` label, which is the class of the items: `general` or `extraction`.
+    Each gauge has a `lane` label, which names the items' queue.
     """
     rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
     gauges = []
     for name, description in _HELP.items():
         gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["lane"])
-        for lane in ClaimLane:
+        for lane in sorted({*ClaimLane, *rows}):
             gauge.add_metric([lane], rows[lane][name] if lane in rows else 0)
         gauges.append(gauge)
     return gauges

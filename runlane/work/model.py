@@ -1,6 +1,7 @@
 """The inputs and results of work queue operations, with size limits for values from handlers."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -11,12 +12,13 @@ from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
 from runlane.events import scrub_excerpt
+from runlane.work.kinds import AnyKind
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus
-from runlane_sdk.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
-from runlane_sdk.kinds import Payload, WorkKind
+from runlane_sdk.effects import MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_USAGE_COUNTERS
+from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
 
-MAX_ITEMS: Final = 10_000
+MAX_ITEMS: Final = MAX_FOLLOW_UPS
 """Maximum number of items in one enqueue call."""
 
 MAX_PROVENANCE_BYTES: Final = 16 * 1024
@@ -51,6 +53,8 @@ class NewItem:
     delay: timedelta = timedelta(0)
     after: tuple[UUID | int, ...] = ()  # Dependencies: item ids, or indexes in the same batch.
     provenance: Mapping[str, object] = field(default_factory=dict)  # The parent item or API key.
+    release_key: bool = False  # Whether to take `key` from an item that has ended.
+    limit_key: str | None = None  # See `get_limit_key`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,8 @@ class WorkClaimRequest:
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
     is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
     recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
+    lanes: Sequence[str] = tuple(ClaimLane)  # The lanes that the worker serves.
+    limits: Sequence[Mapping[str, object]] = ()  # From `runlane.work.limits.build_rules`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,9 +221,18 @@ def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
     """Build a work item to enqueue. Its priority and class (lane) are taken from `kind`."""
+    text = validate_payload(kind, kind.dump(payload))
     return NewItem(
-        kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
+        kind.name, kind.lane, kind.priority, text, key, source, limit_key=get_limit_key(kind, text)
     )
+
+
+def get_limit_key(kind: AnyKind, payload: str) -> str | None:
+    """Return the JSON text of the payload field by which a kind's limits apply, if there is one."""
+    if kind.per is None:
+        return None
+    default = kind.payload_schema.get("properties", {}).get(kind.per, {}).get("default")
+    return encode_json(json.loads(payload).get(kind.per, default))
 
 
 def encode_provenance(value: Mapping[str, object]) -> str:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, func, select
+from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
 
 from runlane.db import query
@@ -18,16 +18,20 @@ from runlane.db.tables import (
     work_item_details,
     work_item_edges,
     work_items,
+    work_kinds,
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
 from runlane.work.model import ItemSelector
+from runlane.work.registry import BUILT_IN
 from runlane.work.states import ENDED, RUNNABLE_WORK, RUNNING_WORK, WorkStatus
-from runlane_sdk.effects import MAX_DEPENDENCIES
+from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
-MAX_LIST_LENGTH: Final = MAX_DEPENDENCIES
-"""Maximum length of each list in an item's details. It is enough for all of the item's dependencies."""
+MAX_LIST_LENGTH: Final = 1_000
+"""Maximum length of each list in an item's details."""
 
-_MAX_CHAIN: Final = 10_000
+_RESULTS_PER_PAGE: Final = MAX_TRANSFER_BYTES // MAX_VALUE_BYTES // 2
+
+_MAX_CHAIN: Final = 20_000
 """Maximum number of items visited when searching for blockers."""
 
 _MAX_INSERT_LAG: Final = timedelta(minutes=10)
@@ -74,6 +78,7 @@ class WorkItemRow:
     lease_expires_at: datetime | None
     reason: str | None
     last_error: str | None
+    warning: str | None
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None
@@ -163,7 +168,22 @@ _LAST_ERROR: Final = func.coalesce(
     _lookup(work_item_archive, work_item_archive.c.details["last_error"].astext),
 )
 _ATTEMPTS: Final = work_items.c.attempt - work_items.c.earlier_attempts
-_SELECT: Final = select(*query.columns(work_items, WorkItemRow, attempts=_ATTEMPTS, last_error=_LAST_ERROR))
+_HAS_WORKER: Final = exists().where(
+    work_kinds.c.name == work_items.c.kind,
+    work_kinds.c.live_until > func.statement_timestamp(),
+    (func.cardinality(work_kinds.c.lanes) == 0) | (work_items.c.lane == any_(work_kinds.c.lanes)),
+)
+_WARNING: Final = case(
+    ((work_items.c.status != WorkStatus.RUNNABLE) | query.any_of(work_items.c.kind, list(BUILT_IN)), None),
+    (~_HAS_WORKER, "No running worker has this task and serves its lane. Start one with --app."),
+    (
+        ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
+        "No running worker can parse this payload; see the last error. Deploy code that can, or cancel it.",
+    ),
+)
+_SELECT: Final = select(
+    *query.columns(work_items, WorkItemRow, attempts=_ATTEMPTS, last_error=_LAST_ERROR, warning=_WARNING)
+)
 
 
 # Indexes: work_items_ended, which is read without the table, and work_items_list.
@@ -182,7 +202,7 @@ ORDER BY lane, kind, status
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count a workspace's work items, grouped by kind, status and lane (`general` or `extraction`).
+    """Count a workspace's work items, grouped by kind, status and lane.
 
     The counts are exact, so the query gets slower as finished items accumulate.
     """
@@ -263,6 +283,25 @@ async def _follow_edges(
     return await query.fetch_all(
         conn, statement.order_by(edge[to_column]).limit(MAX_LIST_LENGTH), RelatedItemRow
     )
+
+
+_RESULTS: Final = f"""
+SELECT (SELECT kind FROM work_items WHERE workspace_id = $1 AND id = e.dep_id), coalesce(
+  (SELECT result FROM work_item_details WHERE workspace_id = $1 AND item_id = e.dep_id),
+  (SELECT details -> 'result' FROM work_item_archive WHERE workspace_id = $1 AND item_id = e.dep_id))
+FROM (
+  SELECT dep_id, ordinal FROM work_item_edges WHERE workspace_id = $1 AND item_id = $2
+  ORDER BY ordinal OFFSET $3 LIMIT {_RESULTS_PER_PAGE}
+) AS e
+ORDER BY e.ordinal
+"""
+
+
+async def list_dependency_results(
+    conn: Connection, workspace_id: UUID, item_id: UUID, offset: int
+) -> list[tuple[str, Any]]:
+    """Return the kinds and results of a page of an item's dependencies, in the order of its `after`."""
+    return [(kind, result) for kind, result in await conn.fetch(_RESULTS, workspace_id, item_id, offset)]
 
 
 def _min_uuid7(moment: datetime) -> UUID:

@@ -9,11 +9,11 @@ import json
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from pydantic import BaseModel, ValidationError
-from sqlalchemy import Text, any_, bindparam, select
-from sqlalchemy.dialects.postgresql import ARRAY, insert
+from sqlalchemy import Text, any_, bindparam, func, select
+from sqlalchemy.dialects.postgresql import ARRAY
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
@@ -28,26 +28,31 @@ from runlane_sdk.kinds import KindSpec
 BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
-_BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
+BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
 _ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
-_parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
+
+CURRENT_FIRST: Final = (
+    func.least(work_kinds.c.live_until, func.statement_timestamp()).desc(),
+    work_kinds.c.registered_at.desc(),
+)
+"""Sorts a kind's versions: those of live workers, newest first, and then those that stopped last."""
 
 # Built once, because every enqueue request reads the kinds.
-_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text))
+_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text)).order_by(*CURRENT_FIRST)
 _SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("names", type_=ARRAY(Text))))
 
 
-async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
-    """Store the definitions of an application's kinds of work item, for use in all workspaces.
+class RegisteredKind(KindSpec):
+    """The current version of an application's kind. It also accepts the payloads of the other versions."""
 
-    An earlier definition with the same name is replaced. Kinds with a built-in name are skipped.
-    """
-    for kind in sorted(kinds, key=lambda kind: kind.name):
-        if kind.name not in _BUILT_IN:
-            spec = kind if isinstance(kind, KindSpec) else kind.spec
-            values = {"spec": json.loads(spec.model_dump_json()), "registered_at": query.clock_timestamp()}
-            statement = insert(work_kinds).values(name=kind.name, **values)
-            await query.execute(conn, statement.on_conflict_do_update(index_elements=["name"], set_=values))
+    other_schemas: tuple[dict[str, Any], ...] = ()
+
+
+@lru_cache(maxsize=1024)
+def parse_versions(current: str, *others: str) -> RegisteredKind:
+    """Combine the JSON texts of a kind's stored versions."""
+    schemas = tuple(json.loads(text)["payload_schema"] for text in others)
+    return RegisteredKind.model_validate_json(current).model_copy(update={"other_schemas": schemas})
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
@@ -59,7 +64,10 @@ async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> 
         texts = await query.fetch_values(conn, _ALL_SPECS)
     else:
         texts = await query.fetch_values(conn, _SPECS_BY_NAME, names=list(names))
-    return {**{spec.name: spec for spec in map(_parse_spec, texts)}, **_BUILT_IN}
+    versions: dict[str, list[str]] = {}
+    for text in dict.fromkeys(texts):
+        versions.setdefault(parse_versions(text).name, []).append(text)
+    return {**{name: parse_versions(*each) for name, each in versions.items()}, **BUILT_IN}
 
 
 def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
@@ -87,13 +95,15 @@ def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
     if isinstance(kind, KindSpec):
         from runlane.work.payload_schemas import compile_schema  # jsonschema is slow to import.
 
-        find_errors = compile_schema(kind.payload_schema)
+        others = kind.other_schemas if isinstance(kind, RegisteredKind) else ()
+        find_errors, *alternatives = map(compile_schema, (kind.payload_schema, *others))
     else:
-        find_errors = partial(_model_errors, kind.payload)
+        find_errors, alternatives = partial(_model_errors, kind.payload), []
 
     def validate(payload: object) -> str:
         text = _encode(kind.name, payload)
-        _reject(kind.name, find_errors(text))
+        if all(any(find(text)) for find in alternatives):
+            _reject(kind.name, find_errors(text))
         return text
 
     return validate

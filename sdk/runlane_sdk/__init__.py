@@ -31,6 +31,7 @@ __all__ = [
     "Writer",
     "current_context",
     "handler",
+    "hook",
     "task",
 ]
 
@@ -48,13 +49,14 @@ if TYPE_CHECKING:
         WorkFailed,
     )
     from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, current_context, handler
+    from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
     from runlane_sdk.tasks import Task, task
 else:
 
     def __getattr__(name):
         if name in __all__:
-            for module in ("errors", "kinds", "effects", "handlers", "client", "tasks"):
+            for module in ("errors", "kinds", "effects", "handlers", "hooks", "client", "tasks"):
                 if value := getattr(import_module(f"{__name__}.{module}"), name, None):
                     return value
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

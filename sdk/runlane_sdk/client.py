@@ -1,6 +1,8 @@
 """A typed client for work items, runs, findings and events."""
 
+import asyncio
 import json
+import logging
 import math
 import os
 import time
@@ -44,24 +46,28 @@ T = TypeVar("T")
 
 _MIN_POLL_S: Final = 0.05
 _MAX_POLL_S: Final = 1.0
+MAX_ITEMS_PER_REQUEST: Final = 1_000
+_MAX_REQUEST_BYTES: Final = 512 * 1024
 _UNSUCCESSFUL: Final = ("failed", "cancelled")
 MAX_WAIT_FOR_START_S: Final = 60
 """Tasks that wait for items could otherwise keep all the slots that those items need."""
 
-ENQUEUE: Final = Function("work.enqueue", FollowUpSpec, UUID)
+ENQUEUE: Final = Function("work.enqueue", list[FollowUpSpec], list[UUID])
+CANCEL: Final = Function("work.cancel", UUID, bool)
 GET_ITEM: Final = Function("work.get_item", UUID, WorkItem)
 
 
 class EnqueueOptions(TypedDict, total=False):
     """Optional settings of a work item to enqueue.
 
-    `after` lists the items that must be done first, and `key` is an idempotency key. For `source`, `priority`
-    and `delay`, see `FollowUpOptions`.
+    `after` lists the items that must be done first, and `key` is an idempotency key. For the others,
+    see `FollowUpOptions`.
     """
 
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
     """Items that must be done first. Only follow-ups can depend on follow-ups."""
     key: str
+    release_key: bool
     source: str
     priority: int
     delay: timedelta
@@ -73,9 +79,15 @@ class Queue(Protocol):
     `Client` implements it, as does the in-process queue for tests.
     """
 
-    def enqueue(
-        self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
-    ) -> "ItemHandle[Any]": ...
+    def enqueue_many(
+        self, kind: WorkHandler[Any], payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+    ) -> list[UUID]: ...
+
+    def get_status(self, item_id: UUID) -> str: ...
+
+    def cancel_item(self, item_id: UUID) -> bool: ...
+
+    async def aresult(self, item_id: UUID, timeout: float | None = None) -> Any: ...  # noqa: ASYNC109
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any: ...
 
@@ -94,7 +106,26 @@ class ItemHandle(Generic[T]):
         Raises:
             InvalidInput: The item is done, but its result does not have that type (`work.result`).
         """
-        value: T = self._queue.result(self.id, timeout)
+        return self._decode(self._queue.result(self.id, timeout))
+
+    def status(self) -> str:
+        """Return `pending`, `runnable`, `running`, `done`, `failed` or `cancelled`."""
+        return self._queue.get_status(self.id)
+
+    def cancel(self) -> bool:
+        """Cancel the item, even while it runs. Return False if it had already ended."""
+        return self._queue.cancel_item(self.id)
+
+    async def aresult(self, timeout: float | None = None) -> T:  # noqa: ASYNC109
+        return self._decode(await self._queue.aresult(self.id, timeout))
+
+    async def astatus(self) -> str:
+        return await asyncio.to_thread(self.status)
+
+    async def acancel(self) -> bool:
+        return await asyncio.to_thread(self.cancel)
+
+    def _decode(self, value: T) -> T:
         try:
             return value if self._codec is None else self._codec.decode(json.dumps(value))
         except ValidationError as error:
@@ -111,9 +142,9 @@ class Client(RestClient):
     Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that
     `runlane up` saved. Methods that take `filters` send them as query parameters.
 
-    In a task, a client without arguments has no key. `enqueue`, `get_item` and `result` then go through the
-    queue worker, act in the running item's workspace and raise `PermanentError` or `TransientError`. Other
-    methods raise `NotConfigured`.
+    In a task, a client without arguments has no key. It then enqueues, reads and cancels items through the
+    queue worker, in the running item's workspace, and raises `PermanentError` or `TransientError`. Other
+    requests raise `NotConfigured`.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
@@ -146,9 +177,15 @@ class Client(RestClient):
 
         If the HTTP request has to be retried, no duplicate is created.
         """
-        if isinstance(kind, WorkHandler):
-            payload = kind.kind.dump(payload) if isinstance(payload, Payload) else payload
-            kind = kind.kind.name
+        if isinstance(payload, Payload) and isinstance(kind, WorkHandler):
+            payload = kind.kind.dump(payload)
+        return ItemHandle(self.enqueue_many(kind, [payload or {}], **options)[0], self)
+
+    def enqueue_many(
+        self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+    ) -> list[UUID]:
+        """Enqueue an item for each JSON payload, in as few requests as possible, and return the ids."""
+        kind = kind.kind.name if isinstance(kind, WorkHandler) else kind
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         if any(isinstance(each, FollowUp) for each in after):
             raise InvalidInput(
@@ -157,22 +194,37 @@ class Client(RestClient):
                 "items."
             )
         delay_s = options.pop("delay", timedelta(0)).total_seconds()
-        text = to_json(payload or {}, "payload")
-        require_unmasked(payload, text, "payload")
         item = {"kind": kind, "after": after, "delay_s": delay_s, **options}
-        if self._uses_worker:
-            return ItemHandle(call_worker(ENQUEUE, _build_spec(item, text)), self)
-        body = json.loads(to_json({"items": [item | {"payload": json.loads(text)}]}, "payload"))
-        response: Any = self.post("/v1/work-items", body, idempotent=True)
-        return ItemHandle(UUID(response["items"][0]["id"]), self)
+        shared = to_json(item, "payload")
+        ids: list[UUID] = []
+        for texts in _split_requests(payloads, len(shared)):
+            if self._uses_worker:
+                new = call_worker(ENQUEUE, [_build_spec(item, text) for text in texts])
+            else:
+                items = [json.loads(shared) | {"payload": json.loads(text)} for text in texts]
+                response: Any = self.post("/v1/work-items", {"items": items}, idempotent=True)
+                new = [UUID(each["id"]) for each in response["items"]]
+            ids += new
+        return ids
 
     def get_item(self, item_id: UUID | str) -> WorkItem:
         if self._uses_worker:
             return call_worker(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
         return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
 
-    def cancel_item(self, item_id: UUID | str) -> None:
-        self.post(f"/v1/work-items/{item_id}/cancel")
+    def get_status(self, item_id: UUID | str) -> str:
+        return self.get_item(item_id).status
+
+    def cancel_item(self, item_id: UUID | str) -> bool:
+        """Cancel an item. Return False if it had already ended."""
+        if self._uses_worker:
+            return call_worker(CANCEL, UUID(str(item_id).removeprefix("work_item:")))
+        try:
+            return bool(self.post(f"/v1/work-items/{item_id}/cancel")["changed"])
+        except ApiError as error:
+            if error.code != "work.ended":
+                raise
+            return False
 
     def retry_item(self, item_id: UUID | str) -> None:
         self.post(f"/v1/work-items/{item_id}/retry")
@@ -186,11 +238,27 @@ class Client(RestClient):
             PermanentError: In a task and without a `timeout`, the item has not started within
                 `MAX_WAIT_FOR_START_S` (`work.not_started`).
         """
-        start_by = time.monotonic() + MAX_WAIT_FOR_START_S
+        return next(_sleep_through(self._watch(item_id, timeout))).result
+
+    async def aresult(self, item_id: UUID | str, timeout: float | None = None) -> Any:  # noqa: ASYNC109
+        """The async form of `result`. It uses a thread for each request, and none in between."""
+        steps = self._watch(item_id, timeout)
+        while isinstance(step := await asyncio.to_thread(steps.__next__), timedelta):  # noqa: ASYNC110
+            await asyncio.sleep(step.total_seconds())
+        return step.result
+
+    def _watch(self, item_id: UUID | str, timeout: float | None) -> Iterator[WorkItem | timedelta]:
+        """Yield times to sleep, and then the item once it is done."""
+        start_by = warn_at = time.monotonic() + MAX_WAIT_FOR_START_S
+        warning = ""
         for item in _poll(lambda: self.get_item(item_id), timeout):
-            if item.status == "done":
-                return item.result
+            if isinstance(item, timedelta) or item.status == "done":
+                yield item
+                continue
             subject = f"Item {item.id} ({item.kind})"
+            if (warning := item.warning or "") and time.monotonic() > warn_at:
+                logging.getLogger(__name__).warning("%s is waiting. %s", subject, warning)
+                warn_at = math.inf
             if item.status in _UNSUCCESSFUL:
                 outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
                 raise WorkFailed(f"{subject} {outcome}", item)
@@ -209,7 +277,7 @@ class Client(RestClient):
                     "worker slot. Read the result in a task enqueued with after=[item], or pass a timeout.",
                     code="work.not_started",
                 )
-        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s.")
+        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {warning}".strip())
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
         """Start a scan run of existing targets, each given by its id or by a value such as `example.com`.
@@ -234,7 +302,7 @@ class Client(RestClient):
 
         Raises `TimeoutError` after `timeout` seconds.
         """
-        for run in _poll(lambda: self.get_run(run_id), timeout):
+        for run in _sleep_through(_poll(lambda: self.get_run(run_id), timeout)):
             if run.status in ("completed", *_UNSUCCESSFUL):
                 return run
         raise TimeoutError(f"Run {run_id} did not end within {timeout} s.")
@@ -290,8 +358,32 @@ def _build_spec(item: Mapping[str, object], payload: str) -> FollowUpSpec:
         raise InvalidInput.from_validation(error, f"Cannot enqueue {item['kind']}.", "work.options") from None
 
 
-def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
-    """Yield the result of `read` repeatedly, at growing intervals, until `timeout` seconds have passed.
+def _split_requests(payloads: Sequence[object], item_bytes: int) -> list[list[str]]:
+    """Convert payloads to JSON text, in groups that each fit in a request."""
+    groups: list[list[str]] = []
+    free_bytes = 0
+    for payload in payloads:
+        text = to_json(payload, "payload")
+        require_unmasked(payload, text, "payload")
+        size = len(json.dumps(text)) + item_bytes
+        if size > free_bytes or len(groups[-1]) == MAX_ITEMS_PER_REQUEST:
+            groups.append([])
+            free_bytes = _MAX_REQUEST_BYTES
+        groups[-1].append(text)
+        free_bytes -= size
+    return groups
+
+
+def _sleep_through(steps: Iterator[T | timedelta]) -> Iterator[T]:
+    for step in steps:
+        if isinstance(step, timedelta):
+            time.sleep(step.total_seconds())
+        else:
+            yield step
+
+
+def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T | timedelta]:
+    """Yield results of `read`, and growing times to sleep between them, until `timeout` seconds have passed.
 
     Temporary API errors are ignored, except on the first call.
     """
@@ -299,7 +391,7 @@ def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
     interval = _MIN_POLL_S
     yield read()
     while (remaining := deadline - time.monotonic()) > 0:
-        time.sleep(min(interval, remaining))
+        yield timedelta(seconds=min(interval, remaining))
         interval = min(1.5 * interval, _MAX_POLL_S)
         try:
             yield read()

@@ -20,9 +20,9 @@ from runlane_sdk.round_trip import require_unmasked
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
 
-MAX_FOLLOW_UPS: Final = 1_000
+MAX_DEPENDENCIES: Final = 10_000
+MAX_FOLLOW_UPS: Final = MAX_DEPENDENCIES + 1_000  # Leaves space for the items that collect the results.
 MAX_FOLLOW_UP_BYTES: Final = 8 * 1024 * 1024  # Total of all payloads, which share one transaction.
-MAX_DEPENDENCIES: Final = 1_000
 MAX_KEY_LENGTH: Final = 255  # Applies to idempotency keys and sources.
 MAX_START_DELAY: Final = timedelta(days=366)
 MAX_AMOUNT: Final = 1e15  # A float represents every integer up to this exactly.
@@ -133,6 +133,8 @@ class FollowUpOptions:
     """A label for the item's subject, by which items can be listed."""
     key: str | None = None
     """Idempotency key. Enqueuing the same key and body again in the workspace returns the existing item."""
+    release_key: bool = False
+    """Whether an item that has ended gives up `key`, so that only unfinished items count as duplicates."""
     priority: int | None = None
     """Defaults to the kind's priority."""
     delay: timedelta = timedelta(0)

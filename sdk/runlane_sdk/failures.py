@@ -19,7 +19,8 @@ from typing import Any, Final
 
 from runlane_sdk.errors import Error, PermanentError, TransientError
 
-MAX_REQUESTED_DELAY: Final = timedelta(hours=1)  # Caps a handler's request, such as a `Retry-After` value.
+MAX_REQUESTED_DELAY: Final = timedelta(days=366)
+MAX_RETRY_AFTER: Final = timedelta(days=1)  # Lower, because another party chooses it.
 _MAX_CAUSES: Final = 20
 _MAX_TEXT: Final = 10_000
 
@@ -85,7 +86,7 @@ def _classify_by_http_status(error: BaseException) -> FailureClassification | No
         if isinstance(status, int) and status in _TRANSIENT_STATUSES:
             headers = getattr(source, "headers", None) or {}
             delay_s = min(
-                _parse_retry_after(str(headers.get("Retry-After"))), MAX_REQUESTED_DELAY.total_seconds()
+                _parse_retry_after(str(headers.get("Retry-After"))), MAX_RETRY_AFTER.total_seconds()
             )
             return FailureClassification(True, _TRANSIENT.code, timedelta(seconds=max(delay_s, 0)))
     return None

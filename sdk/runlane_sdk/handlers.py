@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from importlib import import_module
 from itertools import count
-from typing import Any, Final, Generic, Protocol
+from typing import Any, ClassVar, Final, Generic, Protocol
 from uuid import UUID
 
 from runlane_sdk.effects import (
@@ -41,6 +41,9 @@ NO_WORKER: Final = (
     "Only a running task's own process can call the queue worker. Make this call in the task or its threads, "
     "not at import time, in a child process or after the task has returned."
 )
+
+GET_RESULTS: Final = Function("work.get_results", int, list[tuple[str, Any]])
+"""Returns the kinds and results of a page of the running item's dependencies, from an offset."""
 
 _REQUEST_IDS: Final = count()
 _CURRENT: Final[ContextVar["HandlerContext[Payload]"]] = ContextVar("runlane_context")
@@ -130,6 +133,13 @@ class HandlerContext(Generic[PayloadT_co]):
         with self._lock:
             self._effects.emit(name, data or {})
 
+    def results(self, kind: str | None = None) -> list[Any]:
+        """Return the JSON results of the item's dependencies, or of those of a kind, in the order given."""
+        found: list[tuple[str, Any]] = []
+        while page := call_worker(GET_RESULTS, len(found)):
+            found += page
+        return [result for name, result in found if kind in (None, name)]
+
     async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
         """Call a registered function in the queue worker's process, and return its result.
 
@@ -193,9 +203,14 @@ class WorkHandler(Generic[PayloadT]):
     `run` returns the result or an awaitable of it.
     """
 
+    declared: ClassVar[dict[WorkKind[Any], "WorkHandler[Any]"]] = {}
+    retry_on: tuple[type[Exception], ...] = ()
+
     def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
         self.kind = kind
         self.run = run
+        self.__module__ = getattr(run, "__module__", "")
+        self.declared[kind] = self
 
     def encode_result(self, value: object) -> str:
         """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
@@ -244,7 +259,7 @@ def find_handlers(modules: Iterable[str]) -> dict[str, WorkHandler[Any]]:
             raise InvalidInput(detail, code="kind.no_handler")
         for place, member in found:
             name = member.kind.name
-            if handlers.setdefault(name, member) is not member:
+            if handlers.setdefault(name, member).run is not member.run:  # `Task.using` makes copies.
                 detail = f"Work kind {name} has two handlers, {places[name]} and {place}. Rename one kind."
                 raise InvalidInput(detail, code="kind.duplicate")
             places[name] = place

@@ -18,6 +18,8 @@ DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specificatio
 PRIORITIES: Final = range(-1_000, 1_001)
 ATTEMPTS: Final = range(1, 21)
 TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
+KIND_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
+LANE_NAME: Final = r"^[a-z][a-z0-9_-]{0,63}$"
 
 
 class Payload(BaseModel):
@@ -34,34 +36,49 @@ class Payload(BaseModel):
     )
 
 
+class OpenPayload(Payload):
+    """Base class of the payloads of tasks that take `**kwargs`."""
+
+    model_config = ConfigDict(extra="allow")
+
+
 PayloadT = TypeVar("PayloadT", bound=Payload)
 PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
 
 class ClaimLane(StrEnum):
-    """A class of work items for which queue workers can reserve part of their capacity."""
+    """The built-in lanes (named queues). Each has its own group of worker slots."""
 
     EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
     GENERAL = "general"
 
 
 class _KindSettings(Payload):
-    name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
-    lane: ClaimLane
+    name: str = Field(pattern=KIND_NAME)
+    lane: str = Field(pattern=LANE_NAME)
     priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
     lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
     timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
     max_attempts: int | None = Field(ge=ATTEMPTS[0], le=ATTEMPTS[-1])
+    backoff: timedelta | None = Field(ge=timedelta(0), le=timedelta(days=7))
+    concurrency: int | None = Field(ge=1, le=100_000)
+    rate: str | None = Field(pattern=r"^[1-9][0-9]{0,4}/(second|minute|hour)$")
+    per: str | None
+    cron: str | None
+    time_zone: str
+    on: tuple[str, ...]
+    workspace: str | None
 
 
 class KindSpec(_KindSettings):
     """The serializable definition of a kind of work item. A JSON Schema describes its payload."""
 
     payload_schema: dict[str, Any]
+    application: str = ""
 
 
 def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
-    if payload.model_config.get("extra") != "forbid":
+    if payload.model_config.get("extra") != "forbid" and not issubclass(payload, OpenPayload):
         raise ValueError(
             'The payload class must reject unknown fields. Keep extra="forbid" in its model_config.'
         )
@@ -82,7 +99,8 @@ class WorkKind(Generic[PayloadT_co]):
 
     name: str
     payload: type[PayloadT_co]
-    lane: ClaimLane = ClaimLane.GENERAL
+    lane: str = ClaimLane.GENERAL
+    """The named queue in which items wait."""
     priority: int = DEFAULT_PRIORITY
     """Higher priorities are claimed first within a workspace."""
     lease: timedelta = DEFAULT_LEASE
@@ -91,6 +109,21 @@ class WorkKind(Generic[PayloadT_co]):
     """Time limit of one attempt. None uses the operator's setting."""
     max_attempts: int | None = None
     """Number of transient failures after which the item fails. None uses the operator's setting."""
+    backoff: timedelta | None = None
+    """Delay before the first retry. None means 10 s."""
+    concurrency: int | None = None
+    """Maximum number of running items in a workspace, over all workers."""
+    rate: str | None = None
+    """Maximum number of attempts in a workspace in any second, minute or hour, such as `10/minute`."""
+    per: str | None = None
+    """A payload field. Each of its values has its own `concurrency` and `rate`."""
+    cron: str | None = None
+    """A cron expression, in `time_zone`. An item is enqueued at each of its times."""
+    time_zone: str = "UTC"
+    on: tuple[str, ...] = ()
+    """Event types. An item is enqueued for each event, which goes in the payload's only required field."""
+    workspace: str | None = None
+    """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
 
     def __post_init__(self) -> None:
         try:
@@ -99,6 +132,21 @@ class WorkKind(Generic[PayloadT_co]):
             raise InvalidInput.from_validation(
                 error, f"The definition of work kind {self.name!r:.80} is invalid.", "kind.contract"
             ) from None
+        if problem := self._find_payload_mismatch():
+            raise InvalidInput(f"Work kind {self.name} {problem}", code="kind.contract")
+
+    def _find_payload_mismatch(self) -> str:
+        declared = {each.alias or name: each for name, each in self.payload.model_fields.items()}
+        required = [name for name, each in declared.items() if each.is_required()]
+        if self.per is not None and self.per not in declared:
+            return f"has per={self.per!r}. Use one of its parameters: {list(declared)}."
+        if self.per and not (self.concurrency or self.rate):
+            return f"has per={self.per!r}, but no limit. Set concurrency= or rate=."
+        if self.cron and required:
+            return f"has cron=, so it is called without arguments. Give {required} a default."
+        if self.on and len(required) != 1:
+            return f"has on=, so it needs one required parameter for the event, not {required}."
+        return ""
 
     @property
     def payload_schema(self) -> dict[str, Any]:
@@ -106,7 +154,8 @@ class WorkKind(Generic[PayloadT_co]):
 
     @property
     def spec(self) -> KindSpec:
-        return KindSpec(**{name: getattr(self, name) for name in KindSpec.model_fields})
+        settings = {name: getattr(self, name) for name in _KindSettings.model_fields}
+        return KindSpec(**settings, payload_schema=self.payload_schema)
 
     def parse(self, text: str) -> PayloadT_co:
         """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`."""

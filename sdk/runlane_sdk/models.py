@@ -26,6 +26,7 @@ class WorkItem(WorkItemSummary):
     usage: Any
     progress: Any
     last_error: str | None
+    warning: str | None
     blocked_by: list[WorkItemSummary]
 
 
@@ -49,6 +50,14 @@ class Finding(Resource):
     remediation: str | None
     first_seen: datetime
     last_seen: datetime
+
+
+class EventPayload(Resource):
+    """The argument of a task with `on=`. `runlane_sdk.events` has a subclass for each event type."""
+
+    event_id: UUID
+    event_type: str
+    occurred_at: datetime
 
 
 class Event(Resource):

@@ -2,6 +2,7 @@
 
 The handler process first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. The
 worker then sends `{"run": [request, …]}`, `{"stop": item id}` and `{"reply": id, "value" or "error": …}`.
+`{"run": []}` asks the process to run its stop hooks and exit.
 
 The handler process runs a batch of requests one after another. For each request it sends any number of
 `AttemptMessage`, followed by `SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe,
@@ -40,11 +41,12 @@ from runlane_sdk.effects import (
     AttemptEffects,
     FollowUp,
 )
-from runlane_sdk.errors import PermanentError
+from runlane_sdk.errors import PermanentError, TransientError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import PRIORITIES, KindSpec, Payload
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
+UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
 LENGTH_PREFIX: Final = struct.Struct(">I")
@@ -123,6 +125,7 @@ class ReadyMessage(Payload):
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
     statements: frozenset[str] = frozenset()
+    has_stop_hooks: bool = False
 
 
 class ProgressMessage(Payload):
@@ -186,6 +189,7 @@ class FollowUpSpec(Payload):
     priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])] | None  # None for the kind's.
     payload: JsonText
     key: Text | None
+    release_key: bool = False
     source: Text | None
     delay_s: Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
@@ -283,15 +287,20 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
         priority=kind.priority if options.priority is None else options.priority,
         payload=follow_up.payload,
         key=options.key,
+        release_key=options.release_key,
         source=options.source,
         delay_s=options.delay.total_seconds(),
         after=tuple(dep.index if isinstance(dep, FollowUp) else dep for dep in follow_up.after),
     )
 
 
-def build_failure(error: BaseException, retire: str = "") -> FailureMessage:
+def build_failure(
+    error: BaseException, retire: str = "", retry_on: tuple[type[Exception], ...] = ()
+) -> FailureMessage:
     """Describe an exception by its type, message and traceback, without the values of variables."""
     classification = _classify_safely(error)
+    if isinstance(error, retry_on) and not (classification.is_transient or isinstance(error, PermanentError)):
+        classification = FailureClassification(is_transient=True, code=TransientError.default_code)
     lines = tuple(
         _format_frame(frame, line)
         for frame, line in traceback.walk_tb(error.__traceback__)

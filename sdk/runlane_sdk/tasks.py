@@ -1,10 +1,13 @@
 """The `@task` decorator, which turns an ordinary function into a kind of work item and its handler."""
 
+import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
+import json
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from copy import copy
 from datetime import timedelta
 from functools import cache, update_wrapper
+from types import GenericAlias
 from typing import (
     Any,
     Final,
@@ -17,6 +20,7 @@ from typing import (
     get_type_hints,
     overload,
 )
+from uuid import UUID
 
 from pydantic import Field, PydanticUserError, ValidationError, create_model
 
@@ -24,7 +28,7 @@ from runlane_sdk.client import Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
-from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
 
 P = ParamSpec("P")
@@ -38,14 +42,24 @@ _default_client: Final = cache(Client)
 
 
 class KindOptions(TypedDict, total=False):
-    """The options of the `@task` decorator. `name` defaults to the decorated function's name."""
+    """The options of the `@task` decorator; see `WorkKind`. `name` defaults to the function's name."""
 
     name: str
-    lane: ClaimLane
+    lane: str
     priority: int
     lease: timedelta
     timeout: timedelta
     max_attempts: int
+    retry_on: type[Exception] | tuple[type[Exception], ...]
+    """Exceptions to retry besides the transient ones. Defaults to all if `max_attempts` is given."""
+    backoff: timedelta
+    concurrency: int
+    rate: str
+    per: str
+    cron: str
+    time_zone: str
+    on: str | tuple[str, ...]
+    workspace: str
 
 
 class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
@@ -60,10 +74,17 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         hints = get_type_hints(function, include_extras=True)
         self._function = function
         self._signature = inspect.signature(function)
+        parameters = self._signature.parameters.values()
+        self._var_keyword = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
         self._result = Codec[Any](hints.get("return", Any))
         self._client: Client | None = None
         self._options: EnqueueOptions = {}
         settings: dict[str, Any] = {"name": function.__name__, **options}
+        settings["on"] = _as_tuple(options.get("on", ()))
+        self.retry_on = _as_tuple(settings.pop("retry_on", Exception if "max_attempts" in options else ()))
+        if not all(isinstance(each, type) and issubclass(each, Exception) for each in self.retry_on):
+            detail = f"Task {function.__name__} has retry_on={self.retry_on}. Pass exception classes."
+            raise InvalidInput(detail, code="kind.contract")
         payload = _payload_class(function.__name__, self._signature, hints)
         super().__init__(WorkKind(payload=payload, **settings), self._run)
         update_wrapper(self, function, updated=())
@@ -93,9 +114,43 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
             InvalidInput: An argument does not match its annotation or would arrive changed (`work.payload`).
             ApiError: The API is unreachable, or no worker has ever loaded this task (`kind.unknown`).
         """
-        payload = self._payload(args, kwargs)
-        queue = QUEUE_OVERRIDES[-1] if QUEUE_OVERRIDES else self._client or _default_client()
-        return ItemHandle(queue.enqueue(self, payload, **self._options).id, queue, self._result)
+        return self.prepare(*args, **kwargs)()
+
+    @overload
+    async def aenqueue(
+        self: "Task[P, Coroutine[Any, Any, T]]", /, *args: P.args, **kwargs: P.kwargs
+    ) -> ItemHandle[T]: ...
+    @overload
+    async def aenqueue(self: "Task[P, T]", /, *args: P.args, **kwargs: P.kwargs) -> ItemHandle[T]: ...
+    async def aenqueue(self, /, *args: Any, **kwargs: Any) -> ItemHandle[Any]:
+        """The async form of `enqueue`."""
+        return await asyncio.to_thread(self.prepare(*args, **kwargs))
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Callable[[], ItemHandle[Any]]:
+        """Validate and copy the arguments now, and return a function that enqueues them, for `on_commit`."""
+        payload = self.kind.dump(self._payload(args, kwargs))
+        return lambda: self.item(self._queue.enqueue_many(self, [payload], **self._options)[0])
+
+    def map(self, *iterables: Iterable[object]) -> list[ItemHandle[Any]]:
+        """Enqueue the calls that the built-in `map` would make, up to 1,000 per request."""
+        payloads = [self.kind.dump(self._payload(args, {})) for args in zip(*iterables, strict=True)]
+        return [self.item(each) for each in self._queue.enqueue_many(self, payloads, **self._options)]
+
+    def item(self, item_id: UUID | str) -> ItemHandle[Any]:
+        """Return the handle of an item of this task that was enqueued earlier."""
+        return ItemHandle(UUID(str(item_id)), self._queue, self._result)
+
+    @overload
+    def results(self: "Task[P, Coroutine[Any, Any, T]]") -> list[T]: ...
+    @overload
+    def results(self: "Task[P, T]") -> list[T]: ...
+    def results(self) -> list[Any]:
+        """Return this task's results among the running item's dependencies, in the order of its `after`."""
+        return [self._result.decode(json.dumps(each)) for each in current_context().results(self.kind.name)]
+
+    @property
+    def _queue(self) -> Queue:
+        return QUEUE_OVERRIDES[-1] if QUEUE_OVERRIDES else self._client or _default_client()
 
     def follow_up(self, /, *args: P.args, **kwargs: P.kwargs) -> FollowUp:
         """Schedule this task to run after the currently running task has succeeded.
@@ -120,34 +175,42 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return text
 
     def _payload(self, args: Sequence[object], kwargs: dict[str, Any]) -> Payload:
+        values = self._signature.bind(*args, **kwargs).arguments
+        # `**kwargs` are stored like named arguments, so a later version can give them parameters.
+        extra = values.pop(self._var_keyword, {})
         try:
-            return self.kind.payload.model_validate(self._signature.bind(*args, **kwargs).arguments)
+            return self.kind.payload.model_validate(dict(**values, **extra))
         except ValidationError as error:
             raise InvalidInput.from_validation(
                 error, f"Invalid arguments for {self.kind.name}.", "work.payload"
             ) from None
 
     def _run(self, context: HandlerContext[Payload]) -> object:
-        call = self._signature.bind_partial()
-        call.arguments.update(
-            {name: getattr(context.item.payload, f"arg_{name}") for name in self._signature.parameters}
-        )
+        call, payload = self._signature.bind_partial(), context.item.payload
+        for name in self._signature.parameters:
+            is_extra = name == self._var_keyword
+            call.arguments[name] = payload.model_extra if is_extra else getattr(payload, f"arg_{name}")
         return self._function(*call.args, **call.kwargs)
+
+
+def _as_tuple(value: object) -> tuple[Any, ...]:
+    return tuple(value) if isinstance(value, list | tuple) else (value,)
 
 
 def _payload_class(name: str, signature: inspect.Signature, hints: dict[str, Any]) -> type[Payload]:
     fields: dict[str, Any] = {}
+    base = Payload
     for parameter in signature.parameters.values():
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            detail = f"Task {name} cannot have the parameter {parameter}. Use a list or dict instead."
-            raise InvalidInput(detail, code="kind.handler")
-        default = ... if parameter.default is parameter.empty else parameter.default
+        hint = hints.get(parameter.name, Any)
+        default: Any = ... if parameter.default is parameter.empty else parameter.default
+        if parameter.kind is parameter.VAR_KEYWORD:
+            base, fields["__pydantic_extra__"] = OpenPayload, GenericAlias(dict, (str, hint))
+            continue
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            hint, default = GenericAlias(tuple, (hint, ...)), ()
         # The prefix allows parameter names that pydantic reserves, such as `json` and `schema`.
-        fields[f"arg_{parameter.name}"] = (
-            hints.get(parameter.name, Any),
-            Field(default, alias=parameter.name),
-        )
-    return create_model(name, __base__=Payload, **fields)
+        fields[f"arg_{parameter.name}"] = hint, Field(default, alias=parameter.name)
+    return create_model(name, __base__=base, **fields)
 
 
 @overload
@@ -158,7 +221,7 @@ def task(function: Callable[..., Any] | None = None, /, **options: Unpack[KindOp
     """Declare a sync or async function as a task. Its parameters are the payload; its return value is stored.
 
     Raises:
-        InvalidInput: An option is invalid (`kind.contract`), or the function is variadic (`kind.handler`).
+        InvalidInput: An option is invalid (`kind.contract`), or the function yields (`kind.handler`).
     """
     if function is None:
         return lambda function: Task(function, options)

@@ -3,18 +3,20 @@
 import asyncio
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Unpack
 from uuid import UUID, uuid4
 
 import pytest
 
 from runlane_sdk.client import EnqueueOptions, ItemHandle
-from runlane_sdk.effects import ArgsT, AttemptEffects, Function, ResultT, to_json
-from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, use_context
+from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, Function, ResultT, to_json
+from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
+from runlane_sdk.hooks import attempt_hooks, run_hooks
 from runlane_sdk.kinds import Payload
 from runlane_sdk.protocol import CallMessage, ExtendMessage, ProgressMessage, UsageMessage, build_success
 from runlane_sdk.tasks import QUEUE_OVERRIDES
@@ -64,11 +66,13 @@ class InlineQueue:
     """A work queue for tests that runs each task immediately when it is enqueued.
 
     Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
-    `enqueue` raises it too. Work items, events and database writes that the task requests are only recorded.
+    `enqueue` raises it too. Follow-ups wait for `run_follow_ups`. Events and database writes are recorded.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
         self.attempts: list[RecordedAttempt] = []
+        self._by_id: dict[UUID, RecordedAttempt] = {}
+        self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
         self._wait = wait
         self._workspace_id = uuid4()
         self._functions: dict[str, Callable[[str], str]] = {}
@@ -80,12 +84,35 @@ class InlineQueue:
     def enqueue(
         self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
     ) -> ItemHandle[Any]:
-        for earlier in self.attempts:
-            if "key" in options and earlier.options.get("key") == options["key"]:
-                return ItemHandle(earlier.id, self)
-        text = to_json(kind.kind.dump(payload), "payload")
+        return ItemHandle(self.enqueue_many(kind, [kind.kind.dump(payload)], **options)[0], self)
+
+    def enqueue_many(
+        self, kind: WorkHandler[Any], payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+    ) -> list[UUID]:
+        return [self._attempt(kind, to_json(payload, "payload"), options) for payload in payloads]
+
+    def run_follow_ups(self) -> None:
+        """Run the follow-ups requested so far, and theirs, until none is left. Delays are ignored."""
+        while self._follow_ups:
+            ids: list[UUID] = []
+            for each in self._follow_ups.popleft():
+                options: Any = {name: value for name, value in asdict(each.options).items() if value}
+                options["after"] = [dep if isinstance(dep, UUID) else ids[dep.index] for dep in each.after]
+                ids.append(self._attempt(WorkHandler.declared[each.kind], each.payload, options))
+
+    def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> UUID:
+        if "key" in options and not options.get("release_key"):
+            for earlier in self.attempts:
+                if earlier.options.get("key") == options["key"]:
+                    return earlier.id
+
+        def get_results(offset: str) -> str:
+            after: Sequence[Any] = options.get("after", ())[int(offset) :]
+            done = [self._by_id[getattr(each, "id", each)] for each in after]
+            return json.dumps([(each.kind, each.result) for each in done])
+
         item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, kind.kind.parse(text), attempt=1)
-        link, effects = _Link(self._functions), AttemptEffects()
+        link, effects = _Link({GET_RESULTS.name: get_results, **self._functions}), AttemptEffects()
         context = HandlerContext(item, link, effects)
         success = build_success(copy_context().run(self._run, kind, context), effects)
         self.attempts.append(
@@ -102,15 +129,26 @@ class InlineQueue:
                 writes=[(each.name, json.loads(each.args)) for each in success.writes],
             )
         )
-        return ItemHandle(item.id, self)
+        self._by_id[item.id] = self.attempts[-1]
+        self._follow_ups.append(effects.follow_ups)
+        return item.id
 
     def _run(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> str:
-        with use_context(context):
+        with use_context(context), attempt_hooks(self._wait):
             value = handler.run(context)
             return handler.encode_result(self._wait(value) if inspect.isawaitable(value) else value)
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any:
-        return {attempt.id: attempt.result for attempt in self.attempts}[item_id]
+        return self._by_id[item_id].result
+
+    async def aresult(self, item_id: UUID, timeout: float | None = None) -> Any:  # noqa: ASYNC109
+        return self.result(item_id)
+
+    def get_status(self, item_id: UUID) -> str:
+        return "done"
+
+    def cancel_item(self, item_id: UUID) -> bool:
+        return False
 
 
 @pytest.fixture(scope="session")
@@ -138,6 +176,8 @@ def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[Inl
             return thread.submit(lambda: context.run(run, resolve(awaitable))).result()
 
     queue = InlineQueue(wait)
+    run_hooks("start", wait)
     QUEUE_OVERRIDES.append(queue)
     yield queue
     QUEUE_OVERRIDES.remove(queue)
+    run_hooks("stop", wait)

@@ -49,7 +49,7 @@ async def list_items(context: Context) -> View:
         STATUS,
         _KIND,
         Column("Source", "source"),
-        Column("Last error", "last_error"),
+        Column("Last error", lambda item: item.warning or item.last_error),
         Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
@@ -92,6 +92,7 @@ async def show_item(context: Context, item_id: UUID) -> View:
     related = [STATUS, _KIND, Column("ID", lambda row: Mono(row.id))]
     blocks = [
         Facts(facts),
+        Text("Warning", item.warning),
         Text("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
         Table(item.attempt_history[::-1], attempt_columns, title="Attempts", key="attempt"),

@@ -8,7 +8,7 @@ import typer
 
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, export_app_options
+from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
 from runlane.cli.output import escape_controls, note, print_json, print_result
 
 StateDir = Annotated[
@@ -38,11 +38,12 @@ def up(
     apps: Apps = None,
     app_dir: AppDir = None,
     python: AppPython = None,
+    reload: Reload = False,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
     from runlane.cli.up_process import can_exec_supervisor, exec_supervisor
 
-    export_app_options(apps, app_dir, python)
+    export_app_options(apps, app_dir, python, reload=reload)
     folder, networks = state or state_dir(), tuple(allow or ())
     if not detach and can_exec_supervisor():
         exec_supervisor(folder, networks)

@@ -12,7 +12,7 @@ import typer
 
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import AppDir, AppPython, Apps, JsonFlag, export_app_options
+from runlane.cli.options import AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
 from runlane.cli.output import note, print_result
 
 if TYPE_CHECKING:
@@ -83,13 +83,21 @@ def results() -> None:
     _run("results", run_results)
 
 
-def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -> None:
+def queue(
+    apps: Apps = None,
+    app_dir: AppDir = None,
+    python: AppPython = None,
+    lanes: Annotated[
+        list[str] | None, typer.Option("--lane", help="Serve only this lane (named queue). Repeatable.")
+    ] = None,
+    reload: Reload = False,
+) -> None:
     """Run the worker that executes background tasks, both Runlane's and your application's."""
     from runlane.embedded.urls import adopt_running_stack
     from runlane.queue_worker import run_queue_worker
     from runlane.settings import Settings
 
-    export_app_options(apps, app_dir, python)
+    export_app_options(apps, app_dir, python, lanes=lanes, reload=reload)
     if not Settings.load().database_system_url:
         adopt_running_stack(state_dir())
     _run("queue", run_queue_worker)

@@ -41,7 +41,7 @@ COLUMNS = (
 MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
     Column("MANUAL RETRIES", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
-    Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
+    Column("AGED", "aged"), Column("ARCHIVED", "archived_at"), Column("WARNING", "warning"),
 )  # fmt: skip
 RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {
@@ -74,7 +74,7 @@ DEAD_LETTER_COLUMNS = (
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
-LaneName = Annotated[str | None, typer.Option("--lane", help="One of: extraction or general.")]
+LaneName = Annotated[str | None, typer.Option("--lane", help="Filter by lane (named queue).")]
 Source = Annotated[str | None, typer.Option("--source", help="Filter by source.")]
 POLL_INTERVAL_S: Final = 0.5
 
@@ -234,7 +234,7 @@ def cancel(
 def counts(as_json: JsonFlag = False) -> None:
     """Count work items (background tasks) by kind, status and lane.
 
-    The lane is the queue that an item waits in: `general` or `extraction`. The DUE column counts the items
+    The lane is the queue that an item waits in, such as `general`. The DUE column counts the items
     that can run now.
     """
     print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
@@ -362,4 +362,7 @@ def _wait_result(item: Json) -> WaitResult:
         first = barriers[0]
         message = f"Item {item['id']} is blocked by {first['kind']} {first['id']}: {first['status']}"
         return WaitResult(item, message, exit_codes[first["status"]])
-    return WaitResult(item, f"Item {item['id']}: {status}", exit_codes.get(status, ExitCode.TIMED_OUT))
+    warning = f". {item['warning']}" if item.get("warning") else ""
+    return WaitResult(
+        item, f"Item {item['id']}: {status}{warning}", exit_codes.get(status, ExitCode.TIMED_OUT)
+    )

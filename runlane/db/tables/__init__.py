@@ -124,6 +124,7 @@ from runlane.db.tables.work import (
     work_item_edges,
     work_items,
     work_kinds,
+    work_starts,
 )
 
 __all__ = [
@@ -149,6 +150,6 @@ __all__ = [
     "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",
-    "work_kinds", "worker_losses",
+    "work_kinds", "work_starts", "worker_losses",
     "worker_polls", "workers", "workflow_definitions", "workspaces",
 ]  # fmt: skip

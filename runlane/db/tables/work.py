@@ -1,7 +1,7 @@
 """Tables for the work queue, which runs users' own Python functions as background tasks."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -24,7 +24,7 @@ work_items = table(
     required("lane", sa.Text),
     required("status", sa.Text),
     required("priority", sa.Integer),
-    nullable("key", sa.Text),  # Idempotency key; never expires.
+    nullable("key", sa.Text),  # Idempotency key.
     nullable("body_hash", sa.LargeBinary),  # SHA-256 of the request that used the key.
     nullable("source", sa.Text),  # Subject of the item, as named by its producer.
     # Unfinished dependencies; at least the unsatisfied edges.
@@ -43,6 +43,8 @@ work_items = table(
     nullable("archived_at", Timestamp),
     required("aged", sa.Integer, default="0"),  # Priority gained through ageing.
     required("earlier_attempts", sa.Integer, default="0"),  # Claims before the latest manual retry.
+    nullable("refused_by", ARRAY(sa.Text)),  # Workers whose code cannot parse the payload.
+    nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
@@ -65,6 +67,7 @@ work_item_edges = table(
     required("item_id", sa.Uuid),
     required("dep_id", sa.Uuid),
     nullable("satisfied_at", Timestamp),
+    required("ordinal", sa.Integer, default="0"),  # Sorts an item's dependencies as its producer did.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "dep_id"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
     tenant_fk("dep_id", "work_items", ondelete="CASCADE"),
@@ -139,5 +142,22 @@ work_kinds = table(
     required("name", sa.Text),
     required("spec", JSONB),
     required("registered_at", Timestamp),
-    sa.PrimaryKeyConstraint("name"),
+    required("worker", sa.Text),
+    required("origin", sa.Text),  # The application's name or directory, and its modules.
+    required("lanes", ARRAY(sa.Text)),  # The lanes that the worker serves, or empty for all.
+    required("live_until", Timestamp),
+    nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
+    sa.PrimaryKeyConstraint("name", "worker"),
+)
+
+# A claim that counts toward the rate limit of its kind.
+work_starts = table(
+    "work_starts",
+    workspace_id(),
+    required("token", sa.Uuid),
+    required("kind", sa.Text),
+    nullable("limit_key", sa.BigInteger),
+    required("expires_at", Timestamp),
+    sa.PrimaryKeyConstraint("workspace_id", "token"),
+    index("work_starts_expiry", "kind, expires_at"),
 )

@@ -1,15 +1,19 @@
 """The worker functions through which the SDK's client enqueues and reads items in a task's workspace."""
 
 from dataclasses import replace
+from typing import Any
 from uuid import UUID
 
-from runlane.work import queries
+from runlane.bus.audit import AuditContext
+from runlane.core.errors import Conflict
+from runlane.work import admin, queries
 from runlane.work.enqueue import enqueue
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import follow_up_items
-from runlane_sdk.client import ENQUEUE, GET_ITEM
+from runlane_sdk.client import CANCEL, ENQUEUE, GET_ITEM
 from runlane_sdk.effects import to_json
+from runlane_sdk.handlers import GET_RESULTS
 from runlane_sdk.models import WorkItem
 from runlane_sdk.protocol import FollowUpSpec
 
@@ -17,14 +21,30 @@ from runlane_sdk.protocol import FollowUpSpec
 def register(functions: WorkerFunctions) -> None:
     functions.add_function(ENQUEUE, _enqueue)
     functions.add_function(GET_ITEM, _get_item)
+    functions.add_function(GET_RESULTS, _get_results)
+    functions.add_function(CANCEL, _cancel)
 
 
-async def _enqueue(context: CallContext, spec: FollowUpSpec) -> UUID:
+async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[UUID]:
     async with context.pool.acquire() as conn, conn.transaction():
-        (item,) = follow_up_items([spec], await load_kinds(conn, [spec.kind]))
-        item = replace(item, provenance={"parent": str(context.item_id)})
-        (result,) = await enqueue(conn, context.workspace_id, [item])
-    return result.id
+        kinds = await load_kinds(conn, {spec.kind for spec in specs})
+        provenance = {"parent": str(context.item_id)}
+        items = [replace(item, provenance=provenance) for item in follow_up_items(specs, kinds)]
+        return [result.id for result in await enqueue(conn, context.workspace_id, items)]
+
+
+async def _cancel(context: CallContext, item_id: UUID) -> bool:
+    audit = AuditContext(reason=f"Cancelled by work item {context.item_id}.")
+    try:
+        async with context.pool.acquire() as conn, conn.transaction():
+            return await admin.cancel_item(conn, context.workspace_id, item_id, audit)
+    except Conflict:
+        return False
+
+
+async def _get_results(context: CallContext, offset: int) -> list[tuple[str, Any]]:
+    async with context.pool.acquire() as conn:
+        return await queries.list_dependency_results(conn, context.workspace_id, context.item_id, offset)
 
 
 async def _get_item(context: CallContext, item_id: UUID) -> WorkItem:

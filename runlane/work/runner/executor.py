@@ -28,13 +28,15 @@ from runlane.telemetry import health
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
-from runlane.work.leases import record_start, release_leases
+from runlane.work.leases import record_refusal, record_start, release_leases
+from runlane.work.limits import build_rules
 from runlane.work.model import (
     AttemptOutcome,
     AttemptReport,
     ClaimedItem,
     WorkClaimRequest,
 )
+from runlane.work.registry import BUILT_IN
 from runlane.work.runner.committer import Committer
 from runlane.work.runner.completer import BatchCompleter
 from runlane.work.runner.in_flight import (
@@ -54,6 +56,7 @@ from runlane.work.usage import record_usage
 from runlane_sdk.errors import Error
 from runlane_sdk.kinds import ClaimLane
 from runlane_sdk.protocol import (
+    UNREADABLE,
     AttemptMessage,
     AttemptRequest,
     CallMessage,
@@ -140,6 +143,7 @@ class ExecutorConfig:
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
     lock_fd: int | None = None  # Inherited by handler processes; see `runlane.work.runner.liveness`.
+    lanes: Sequence[str] = ()  # The only lanes to serve. Empty for all.
 
 
 class WorkExecutor:
@@ -157,6 +161,8 @@ class WorkExecutor:
             processes = ProcessPool(program, config.process_limits, self.notifier.notify, config.lock_fd)
             for kind in program.kinds:
                 self._kinds[kind.name], self._processes[kind.name] = kind, processes
+        self._lanes = list(set(config.lanes) or {*ClaimLane, *(kind.lane for kind in self._kinds.values())})
+        self._rules = build_rules(self._kinds.values())
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
         self._waiting = WaitingItems(self._release_overdue)  # Of those, the items that wait for a slot,
         self._busy: set[InFlightItem] = set()  # and the items that are in a slot.
@@ -196,6 +202,12 @@ class WorkExecutor:
         A kind is omitted if the process that runs its handler is currently unable to start.
         """
         return [name for name, processes in self._processes.items() if processes.is_available]
+
+    def add_lanes(self, lanes: Iterable[str]) -> None:
+        """Also serve lanes that other versions of the tasks use, unless the worker is limited to some."""
+        if not self._config.lanes and (new := set(lanes).difference(self._lanes)):
+            self._lanes += new
+            self.notifier.notify()
 
     @property
     def busy(self) -> int:
@@ -252,7 +264,15 @@ class WorkExecutor:
 
     async def _time_until_due(self, lane: str) -> timedelta:
         async with self._pool.acquire() as conn:
-            due = await time_until_due(conn, self.worker, lane, self.kinds, horizon=CHECK_INTERVAL)
+            due = await time_until_due(
+                conn,
+                self.worker,
+                lane,
+                self.kinds,
+                horizon=CHECK_INTERVAL,
+                lanes=self._lanes,
+                rules=self._rules,
+            )
         return CHECK_INTERVAL if due is None else min(due, CHECK_INTERVAL)
 
     async def claim(self, lane: str) -> int:
@@ -274,7 +294,9 @@ class WorkExecutor:
                 leases = {name: self._kinds[name].lease for name in self.kinds}
                 is_prefetch = capacity > self._free_slots(lane) or bool(self._waiting)
                 recent = self._waiting.recent_workspaces
-                request = WorkClaimRequest(self.worker, {lane: capacity}, leases, is_prefetch, recent)
+                request = WorkClaimRequest(
+                    self.worker, {lane: capacity}, leases, is_prefetch, recent, self._lanes, self._rules
+                )
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
                 self._track(batch, is_prefetch=is_prefetch)
@@ -352,13 +374,17 @@ class WorkExecutor:
                 )
         self._log.info("work_drained", stopped=stopped, unwritten=len(self._in_flight))
 
-    async def _release(self, item: InFlightItem) -> None:
-        """Give up a work item's lease, so that another worker can claim it at once. No failure is counted."""
+    async def _release(self, item: InFlightItem, refusal: str = "") -> None:
+        """Give up a work item's lease, so that another worker can claim it at once. No failure is counted.
+
+        `refusal` says why this worker cannot run the item. It then does not claim the item again.
+        """
         # Each item has its own transaction, so that one locked row does not delay the other items.
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 await conn.execute("SET LOCAL lock_timeout = '3s'")
-                await release_leases(conn, [item.claimed.ref])
+                if await release_leases(conn, [item.claimed.ref]) and refusal:
+                    await record_refusal(conn, item.claimed.ref, refusal)
                 await record_usage(conn, [item.usage_report()])
         except DRIVER_ERRORS as error:  # The lease will expire instead.
             self._log.warning("work_release_failed", **item.log_fields, error=type(error).__name__)
@@ -460,7 +486,7 @@ class WorkExecutor:
         """Wait for a work item's handler to finish, and return the report that the caller must store.
 
         Returns None if this method has already stored the result. It does so when a successful handler
-        requested side effects, such as database writes.
+        requested side effects, such as database writes, and when the item is left to other workers.
         """
         if (message := await self._wait_for_handler(item, submission)) is None:
             exit_status = await child.kill()
@@ -470,7 +496,12 @@ class WorkExecutor:
             await child.kill()
             return timeout_result(item)
         if isinstance(message, FailureMessage):
-            return failure_result(item, message)
+            if message.code != UNREADABLE or item.claimed.kind in BUILT_IN:
+                return failure_result(item, message)
+            item.is_stopped = True  # A new claim of this item must not be attached to this run.
+            self._log.warning("work_refused", **item.log_fields)
+            await self._release(item, message.message)
+            return None
         # A success is reported even after a stop request. The database decides whether it counts.
         try:
             if not self._committer.is_needed(message):

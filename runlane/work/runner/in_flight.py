@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import cache
 from typing import Any, Final
 
 from runlane.core import names
@@ -20,8 +21,9 @@ from runlane.work.model import (
     ClaimedItem,
     LeaseRenewal,
     NewItem,
+    get_limit_key,
 )
-from runlane.work.registry import require_kind, validate_payload
+from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
 from runlane_sdk.errors import TransientError
@@ -171,7 +173,9 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         "\n".join([message, *(f"  {line}" for line in failure.traceback)]),
         failure.is_transient,
         item.limits.max_attempts,
-        delay=retry_delay(claimed.failures + 1, f"{claimed.ref.id}/{claimed.attempt}", min_delay),
+        delay=retry_delay(
+            claimed.failures + 1, f"{claimed.ref.id}/{claimed.attempt}", min_delay, item.limits.backoff
+        ),
         usage=item.usage,
         error_code=failure.code,
         error_type=failure.error_type,
@@ -195,11 +199,13 @@ def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind])
     Raises `Invalid` for an unknown kind or an invalid payload.
     """
     items = []
+    get_validator = cache(lambda name: build_payload_validator(kinds[name]))
     for spec in specs:
         kind = require_kind(kinds, spec.kind)
-        payload = validate_payload(kind, json.loads(spec.payload))
+        payload = get_validator(spec.kind)(json.loads(spec.payload))
         fields = spec.model_dump(exclude={"delay_s", "payload"})
         fields["priority"] = kind.priority if spec.priority is None else spec.priority
+        fields["limit_key"] = get_limit_key(kind, payload)
         items.append(
             NewItem(**fields, lane=kind.lane, payload=payload, delay=timedelta(seconds=spec.delay_s))
         )

@@ -72,7 +72,7 @@ class ProcessPool:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await asyncio.gather(*(child.kill() for child in self._members))
+        await asyncio.gather(*(child.close() for child in self._members))
 
     async def _start(self) -> HandlerProcess | None:
         try:
@@ -99,7 +99,7 @@ class ProcessPool:
         self._spawn(self._remove(child))
 
     async def _remove(self, child: HandlerProcess) -> None:
-        await child.kill()
+        await child.close()
         self._members.discard(child)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:

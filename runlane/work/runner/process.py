@@ -53,6 +53,8 @@ class Program:
     modules: tuple[str, ...]
     directory: Path | None = None
     kinds: tuple[AnyKind, ...] = ()
+    origin: str = ""
+    """The application's name or directory, and its modules."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +226,15 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     def reply(self, request_id: int, **outcome: object) -> None:
         """Answer a handler's request to call a function or extend its lease, with a `value` or an `error`."""
         self._write({"reply": request_id, **outcome})
+
+    async def close(self) -> None:
+        """Give an idle process time to run its stop hooks, and then kill it."""
+        try:
+            if self.is_alive and not self._batch and self.ready.has_stop_hooks:
+                self._write({"run": []})
+                await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
+        finally:
+            await self.kill()
 
     async def kill(self) -> str:
         """Kill the process and its descendants, and describe its exit status. Idempotent."""

@@ -1,6 +1,9 @@
 """Loading of work item handlers: Runlane's built-in ones and those of a user's application."""
 
+import os
+import tomllib
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,6 +11,7 @@ from runlane.core.errors import Invalid, Unavailable
 from runlane.work import registry
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.process import HandlerProcess, Program
+from runlane.work.triggers import validate_trigger
 from runlane_sdk.handlers import find_handlers
 
 
@@ -18,12 +22,15 @@ def built_in_program() -> Program:
 
 
 async def load_application(
-    modules: Sequence[str], directory: Path, python: str, limits: ProcessLimits
+    modules: Sequence[str], directory: Path, python: str, limits: ProcessLimits, name: str = ""
 ) -> Program:
     """Find out which kinds of work item an application handles, by importing its modules in a subprocess.
 
     `python` is the interpreter to use. If it is empty, `directory/.venv/bin/python` is used if it exists, and
     otherwise Runlane's own interpreter.
+
+    The kinds belong to the application `name`. It defaults to the project's name in `pyproject.toml`, or else
+    to each handler's top-level package.
 
     Raises:
         Invalid: The modules cannot be loaded (`kind.application`).
@@ -40,8 +47,30 @@ async def load_application(
                 "\nCheck --app-dir, and that this interpreter (--python) has the SDK and your dependencies."
             )
         raise Invalid(detail, code="kind.application") from error
-    await child.kill()
-    return replace(program, kinds=child.ready.kinds)
+    await child.close()
+    with suppress(OSError, KeyError, ValueError):
+        name = name or str(tomllib.loads((directory / "pyproject.toml").read_text())["project"]["name"])
+    kinds = tuple(
+        each.model_copy(update={"application": name or each.application}) for each in child.ready.kinds
+    )
+    for kind in kinds:
+        validate_trigger(kind)
+    return replace(
+        program, kinds=kinds, origin=f"{name or Path.cwd() / directory}: {', '.join(sorted(names))}"
+    )
+
+
+def read_modification_times(directory: Path) -> dict[Path, int]:
+    """Return the times in ns of an application's Python files, outside hidden folders and environments."""
+    times = {}
+    for parent, folders, files in os.walk(directory):
+        folders[:] = [
+            each for each in folders if each[0] != "." and each not in ("node_modules", "site-packages")
+        ]
+        for path in (Path(parent, name) for name in files if name.endswith(".py")):
+            with suppress(OSError):  # An editor is replacing it.
+                times[path] = path.stat().st_mtime_ns
+    return times
 
 
 def _find_python(directory: Path, python: str) -> str | None:

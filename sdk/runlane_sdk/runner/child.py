@@ -24,7 +24,7 @@ from importlib.util import module_from_spec
 from typing import Any, BinaryIO, Final
 
 from runlane_sdk.effects import AttemptEffects, Statement
-from runlane_sdk.errors import Error, PermanentError, TransientError
+from runlane_sdk.errors import InvalidInput, PermanentError, TransientError
 from runlane_sdk.handlers import (
     NO_WORKER,
     CurrentItem,
@@ -33,11 +33,14 @@ from runlane_sdk.handlers import (
     find_handlers,
     use_context,
 )
+from runlane_sdk.hooks import HOOKS, attempt_hooks, run_hooks
+from runlane_sdk.kinds import KindSpec
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
     NEXT_ATTEMPT_MARK,
     PROTOCOL_VERSION,
+    UNREADABLE,
     AttemptMessage,
     AttemptRequest,
     CallMessage,
@@ -51,6 +54,7 @@ from runlane_sdk.protocol import (
     build_success,
     frame,
 )
+from runlane_sdk.runner import django, sentry
 from runlane_sdk.runner.signals import ignore_stop_signals, restore_signals_in_forks, set_handler
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
@@ -163,44 +167,49 @@ class Attempt:
 
     def run(self, handlers: dict[str, WorkHandler[Any]]) -> SuccessMessage | FailureMessage:
         effects, exit_code = AttemptEffects(), 0
+        if (handler := handlers.get(self._request.kind)) is None:
+            detail = f"The application no longer has a handler for {self._request.kind}. Restart the worker."
+            return build_failure(TransientError(detail, code=UNREADABLE))
         try:
-            value = self._call(handlers, effects)
-            return build_success(handlers[self._request.kind].encode_result(value), effects)
+            return build_success(self._call_with_hooks(handler, effects), effects)
         except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
             traceback.clear_frames(error.__traceback__)  # Frees memory for reporting a MemoryError.
             code = (error.code or 0) if isinstance(error, SystemExit) else 1
             exit_code = code if isinstance(code, int) else 1
             was_cancelled = self.is_stopped and self._task is not None and self._task.cancelled()
-            is_expected = was_cancelled or isinstance(error, Error)
-            return build_failure(error, retire="" if is_expected else "unexpected error")
+            is_plain = isinstance(error, Exception) and not isinstance(error, MemoryError)
+            retire = "" if was_cancelled or (is_plain and not self.is_stopped) else "interrupted"
+            return build_failure(error, retire, handler.retry_on)
         finally:
             if os.getpid() != self._pid:  # A fork of the handler must not report for the item.
                 os._exit(exit_code)
             with self._lock:
                 self._has_ended, self._task = True, None
 
-    def _call(self, handlers: dict[str, WorkHandler[Any]], effects: AttemptEffects) -> object:
+    def _call_with_hooks(self, handler: WorkHandler[Any], effects: AttemptEffects) -> str:
         request = self._request
-        if (handler := handlers.get(request.kind)) is None:
-            raise TransientError(
-                f"The application no longer has a handler for work items of kind {request.kind}. "
-                "Restart the worker."
-            )
-        payload = handler.kind.parse(request.payload)
+        try:
+            payload = handler.kind.parse(request.payload)
+        except InvalidInput as error:
+            error.code = UNREADABLE
+            raise
         item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
         context = HandlerContext(item, self, effects)
         set_handler(_INTERRUPT, self._raise_if_stopped)
-        with use_context(context):
-            try:
-                self._is_in_sync_code = True
-                self._raise_if_stopped()
-                value = handler.run(context)
-            finally:
-                self._is_in_sync_code = False
-            if not inspect.isawaitable(value):
-                return value
-            self._task = asyncio.ensure_future(value, loop=self._loop)
-            return self._loop.run_until_complete(self._task)
+        with use_context(context), sentry.report_errors(item), attempt_hooks(self._loop.run_until_complete):
+            return handler.encode_result(self._call(handler, context))
+
+    def _call(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> object:
+        try:
+            self._is_in_sync_code = True
+            self._raise_if_stopped()
+            value = handler.run(context)
+        finally:
+            self._is_in_sync_code = False
+        if not inspect.isawaitable(value):
+            return value
+        self._task = asyncio.ensure_future(value, loop=self._loop)
+        return self._loop.run_until_complete(self._task)
 
     def _raise_if_stopped(self, *_: object) -> None:
         if self.is_stopped and self._is_in_sync_code:
@@ -245,11 +254,15 @@ class Baseline:
             os.waitpid(-1, os.WNOHANG)
             return "subprocesses left running"
         deadline = time.monotonic() + _SETTLE_S
-        while self._busy_threads() - self._threads or asyncio.all_tasks(self._loop) - self._tasks:
+        while self._has_new_threads() or asyncio.all_tasks(self._loop) - self._tasks:
             if time.monotonic() > deadline:
                 return "threads or tasks left running"
             self._loop.run_until_complete(asyncio.sleep(0.002))
         return ""
+
+    def _has_new_threads(self) -> bool:
+        new = self._busy_threads() - self._threads
+        return bool(new and new - sentry.find_threads())
 
     @staticmethod
     def _busy_threads() -> set[int]:
@@ -339,7 +352,14 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
     logging.captureWarnings(True)
     if config["is_application"]:
         _add_to_path(os.getcwd())
-    return find_handlers(config["modules"])
+        django.set_up()
+    handlers = find_handlers(config["modules"])
+    django.add_hooks()
+    return handlers
+
+
+def _describe(handler: WorkHandler[Any]) -> KindSpec:
+    return handler.kind.spec.model_copy(update={"application": handler.__module__.partition(".")[0]})
 
 
 def _run_batch(
@@ -373,7 +393,8 @@ def serve(config_json: str) -> None:
     asyncio.set_event_loop(loop)
     try:
         handlers = _load(config)
-        kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
+        kinds = tuple(map(_describe, handlers.values())) if config["is_application"] else ()
+        run_hooks("start", loop.run_until_complete)
     except BaseException as error:  # noqa: BLE001  # Application code can raise anything.
         channel.send(build_failure(error))
         os._exit(1)
@@ -382,8 +403,15 @@ def serve(config_json: str) -> None:
     listener = threading.Thread(target=_listen, args=(channel, loop, batches), daemon=True)
     listener.start()
     baseline = Baseline(loop, config["recycle_memory_mb"])
-    channel.send(ReadyMessage(kinds=kinds, statements=frozenset(Statement.declared)))
+    channel.send(
+        ReadyMessage(
+            kinds=kinds, statements=frozenset(Statement.declared), has_stop_hooks=bool(HOOKS["stop"])
+        )
+    )
     retire = ""
     while not retire:
-        retire = _run_batch(loop.run_until_complete(batches.get()), handlers, channel, baseline)
+        if not (batch := loop.run_until_complete(batches.get())):
+            run_hooks("stop", loop.run_until_complete)
+            os._exit(0)
+        retire = _run_batch(batch, handlers, channel, baseline)
     listener.join()

@@ -189,7 +189,7 @@ async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue
         ({"sort": "lease_token"}, "sort.unknown"),
         ({"after": "bm9uZQ"}, "cursor.invalid"),
         ({"status": "lost"}, "request.invalid"),
-        ({"lane": "fast"}, "request.invalid"),
+        ({"lane": "No spaces"}, "request.invalid"),
         ({"since": "2026-01-01T00:00"}, "request.invalid"),
         ({"colour": "red"}, "request.invalid"),
     ],

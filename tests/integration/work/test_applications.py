@@ -17,8 +17,8 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
 from runlane.doctor.servers import check_work_queue
 from runlane.settings import Settings
+from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits
-from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.programs import built_in_program, load_application
 from runlane_sdk import Payload, WorkKind

@@ -14,7 +14,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.queue_worker import build_functions
 from runlane.settings import Settings
-from runlane.work.registry import register_kinds
+from runlane.work.applications import register_kinds
 from runlane_sdk.round_trip import as_stored
 from tests.support.paths import ROOT
 from tests.support.waiting import until

@@ -13,35 +13,14 @@ from functools import partial
 import pytest
 
 from runlane.db.connection import encode_json
-from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.telemetry import health
 from runlane.work.runner.executor import WorkExecutor
-from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_queue_harness import another_workspace
-from tests.support.work.work_runner_harness import RunnerHarness
+from tests.support.work.work_runner_harness import APP, RunnerHarness, queue_worker
 
 pytestmark = pytest.mark.integration
-
-APP = {
-    "work_apps": "tests.support.work.sample_handlers,tests.support.work.ordinary_tasks",
-    "work_app_dir": ROOT,
-    "work_python": sys.executable,
-}
-
-
-@asynccontextmanager
-async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[None]:
-    """Run a queue worker in this process."""
-    stop = asyncio.Event()
-    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | APP | changes
-    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
-    try:
-        yield
-    finally:
-        stop.set()
-        await running
 
 
 @asynccontextmanager

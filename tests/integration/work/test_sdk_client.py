@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 from asyncio import to_thread
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import date, timedelta
 
@@ -13,7 +12,7 @@ import pytest
 
 from api.inventory import schemas
 from runlane.db.connection import Pool
-from runlane.work.registry import register_kinds
+from runlane.work.applications import register_kinds
 from runlane_sdk import ApiError, Client, InvalidInput, WorkFailed, task
 from runlane_sdk.models import Finding
 from tests.support.api_harness import ApiHarness, Caller, served
@@ -34,13 +33,6 @@ def render_doc(doc_id: str) -> Rendered:
 
 @task(priority=7)
 def remind(day: date) -> None: ...
-
-
-@pytest.fixture
-async def client(api: ApiHarness, caller: Caller) -> AsyncIterator[Client]:
-    async with served(api.app) as url:
-        with Client(url, caller.key) as opened:
-            yield opened
 
 
 async def test_result_is_typed_and_survives_archiving(client: Client, pool: Pool, caller: Caller) -> None:

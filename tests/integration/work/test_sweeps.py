@@ -8,6 +8,8 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
+from runlane.work.applications import register_kinds
+from runlane_sdk import Payload, WorkKind
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.work.work_queue_harness import QueueHarness, another_workspace, claimed_ids, item
 
@@ -108,3 +110,11 @@ async def test_archiving_continues_past_a_bad_row(
     assert (early, in_time) == (SweepCounts(), SweepCounts(5, 4, 1))
     archived = await queue.pool.fetch("SELECT id FROM work_items WHERE archived_at IS NOT NULL")
     assert {row["id"] for row in archived} == set(good)
+
+
+async def test_cron_sweep_enqueues_a_periodic_task(queue: QueueHarness, settings: Settings) -> None:
+    async with queue.pool.acquire() as conn:
+        await register_kinds(conn, [WorkKind(name="report", payload=Payload, cron="* * * * *")])
+        await conn.execute("UPDATE work_kinds SET triggered_since = now() - interval '1 hour'")
+
+    assert await sweep_after(timedelta(0), SweepPart.SCHEDULED_WORK, settings, queue) == SweepCounts(1, 1)

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from runlane.db.connection import Pool
-from runlane.work.registry import register_kinds
+from runlane.work.applications import register_kinds
 from runlane_sdk import Payload, WorkKind
 
 

@@ -1,5 +1,6 @@
 """A harness for executors that run scripted handlers in real processes."""
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,6 +13,8 @@ from uuid import UUID
 
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, encode_json
+from runlane.queue_worker import run_queue_worker
+from runlane.settings import Settings
 from runlane.work.functions import WorkerFunctions
 from runlane.work.model import NewItem
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
@@ -22,6 +25,25 @@ from runlane_sdk.kinds import KindSpec
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness
+
+APP = {
+    "work_apps": "tests.support.work.sample_handlers,tests.support.work.ordinary_tasks",
+    "work_app_dir": ROOT,
+    "work_python": sys.executable,
+}
+
+
+@asynccontextmanager
+async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[None]:
+    """Run a queue worker in this process."""
+    stop = asyncio.Event()
+    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | APP | changes
+    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
+    try:
+        yield
+    finally:
+        stop.set()
+        await running
 
 
 def program_of(module: ModuleType) -> Program:

@@ -221,9 +221,9 @@ def test_retry_delay_doubles_from_ten_seconds_to_two_minutes() -> None:
     assert all(0.8 * maximum <= delay <= maximum for delay, maximum in zip(delays, documented, strict=True))
 
 
-def test_requested_retry_delay_is_honored_up_to_one_hour() -> None:
+def test_requested_retry_delay_is_honored_up_to_a_year() -> None:
     assert retry_delay(1, "seed", timedelta(minutes=4)) == timedelta(minutes=4)
-    assert retry_delay(1, "seed", timedelta(days=4)) == timedelta(hours=1)
+    assert retry_delay(1, "seed", timedelta(days=400)) == timedelta(days=366)
 
 
 def test_jitter_is_determined_by_the_seed() -> None:
@@ -237,8 +237,8 @@ def test_jitter_is_determined_by_the_seed() -> None:
     ("header", "seconds"),
     [
         ("90", 90),
-        ("9" * 30, 3600),
-        ("Fri, 31 Dec 2999 23:59:59 GMT", 3600),
+        ("9" * 30, 86_400),
+        ("Fri, 31 Dec 2999 23:59:59 GMT", 86_400),
         ("Fri, 31 Dec 1999 23:59:59 GMT", 0),
         ("-1", 0),
     ],

@@ -18,7 +18,7 @@ from runlane_sdk.handlers import find_handlers
 from runlane_sdk.rest import parse_sse
 from runlane_sdk.testing import InlineQueue
 from tests.support.paths import ROOT
-from tests.support.work import atomic_handlers
+from tests.support.work import atomic_handlers, everyday_tasks
 
 runlane_queue, runlane_event_loop = testing.runlane_queue, testing.runlane_event_loop
 
@@ -105,12 +105,53 @@ def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     assert attempt.writes[0][1][1:] == ["ada", 5]
 
 
+def test_variadic_arguments_keep_their_types(runlane_queue: InlineQueue) -> None:
+    @task(name="shop.send")
+    def send(first: int, *days: date, **named: date) -> list[int]:
+        return [first, *(each.year for each in (*days, *named.values()))]
+
+    assert send.enqueue(7, date.min, json=date.max).result() == [7, 1, 9999]
+    assert send.enqueue(7).result() == [7]
+    assert runlane_queue.attempts[0].payload == {"first": 7, "days": ["0001-01-01"], "json": "9999-12-31"}
+
+
+def test_prepared_call_has_a_copy_of_its_arguments(runlane_queue: InlineQueue) -> None:
+    order = Order(day=date.min)
+    enqueue = echo.prepare(order)
+    order.day = date.max
+
+    assert runlane_queue.attempts == []
+    assert enqueue().result()[0].day == date.min
+
+
+def test_follow_ups_run_on_request(runlane_queue: InlineQueue) -> None:
+    everyday_tasks.fan_out.enqueue(3)
+
+    runlane_queue.run_follow_ups()
+
+    assert [each.result for each in runlane_queue.attempts] == [None, 0, 1, 4, [4, 1, 0]]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"per": "c", "concurrency": 1}, "one of its parameters"),
+        ({"per": "a"}, "no limit"),
+        ({"rate": "fast"}, "minute"),
+        ({"cron": "@daily"}, "a default"),
+        ({"on": "job.failed"}, "one required"),
+        ({"retry_on": "KeyError"}, "exception classes"),
+    ],
+)
+def test_unusable_options_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidInput, match=message):
+        task(name="a", **options)(lambda a, b: None)
+
+
 def test_unusable_functions_are_rejected() -> None:
-    functions: list[Any] = [lambda *args: None, lambda **kwargs: None, lambda: (yield)]
-    for function in functions:
-        with pytest.raises(InvalidInput, match=r"cannot have the parameter|not yield"):
-            task(name="a")(function)
-    functions = [lambda: None, lambda a, b: None, 7]
+    with pytest.raises(InvalidInput, match="not yield"):
+        task(name="a")(lambda: (yield))
+    functions: list[Any] = [lambda: None, lambda a, b: None, 7]
     for function in functions:
         with pytest.raises(InvalidInput, match="one argument"):
             handler(WorkKind(name="a", payload=Payload))(function)

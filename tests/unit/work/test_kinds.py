@@ -92,7 +92,7 @@ def test_kind_can_disable_retries() -> None:
         ("payload", OpenPayload),
         ("payload", NotAPayload),
         ("payload", {"to": "str"}),
-        ("lane", "general"),
+        ("lane", "No spaces"),
         ("priority", 1_001),
         ("priority", 5.0),
         ("priority", True),

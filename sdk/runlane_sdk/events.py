@@ -1,0 +1,579 @@
+# Generated from the event catalog by `runlane docs`. Do not edit.
+"""The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""
+
+from typing import Any
+from uuid import UUID
+
+from runlane_sdk.models import EventPayload
+
+
+class AssetCertificateExpired(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    subject: str
+    expired_at: str
+    run_id: UUID
+
+
+class AssetDeleted(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+    reason: str | None = None
+
+
+class AssetDisappeared(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+
+
+class AssetDiscovered(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+    run_id: UUID
+
+
+class AssetPortClosed(EventPayload):
+    asset_id: UUID
+    address: str
+    port: int
+    protocol: str
+
+
+class AssetPortOpened(EventPayload):
+    asset_id: UUID
+    address: str
+    port: int
+    protocol: str
+    run_id: UUID | None = None
+
+
+class AssetScreenshotCaptured(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    run_id: UUID
+
+
+class AssetServiceClosed(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    value: str
+    port: int
+    protocol: str
+
+
+class AssetServiceDiscovered(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    value: str
+    port: int
+    protocol: str
+    run_id: UUID | None = None
+
+
+class AssetStale(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+    includes_asset: bool
+    services: int
+    urls: int
+    findings: int
+
+
+class AssetTechnologyDetected(EventPayload):
+    service_id: UUID
+    name: str
+    version: str | None = None
+    run_id: UUID | None = None
+
+
+class AssetTechnologyRemoved(EventPayload):
+    service_id: UUID
+    name: str
+    version: str | None = None
+
+
+class AssetUpdated(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+    changes: list[str]
+    run_id: UUID | None = None
+
+
+class AssetUrlDiscovered(EventPayload):
+    url_id: UUID
+    asset_id: UUID
+    url: str
+    run_id: UUID | None = None
+
+
+class ExposureChanged(EventPayload):
+    host: str
+    port: int
+    name: str
+    product: str
+    version: str
+    verdict: str
+    severity: str | None = None
+    exploitation: str | None = None
+    fixed_in: str | None = None
+    exposure_id: UUID
+    target_id: UUID
+    asset_id: UUID
+    service_id: UUID
+
+
+class ExposureClosed(EventPayload):
+    host: str
+    port: int
+    name: str
+    product: str
+    version: str
+    verdict: str
+    severity: str | None = None
+    exploitation: str | None = None
+    fixed_in: str | None = None
+    exposure_id: UUID
+    target_id: UUID
+    asset_id: UUID
+    service_id: UUID
+
+
+class ExposureOpened(EventPayload):
+    host: str
+    port: int
+    name: str
+    product: str
+    version: str
+    verdict: str
+    severity: str | None = None
+    exploitation: str | None = None
+    fixed_in: str | None = None
+    exposure_id: UUID
+    target_id: UUID
+    asset_id: UUID
+    service_id: UUID
+
+
+class IntegrationConnected(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
+
+
+class IntegrationDisconnected(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
+
+
+class IntegrationSettingsUpdated(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
+    changes: list[str]
+
+
+class JobCancelled(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    reason: str | None = None
+
+
+class JobCompleted(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    records: int
+    quarantined: int
+    new: int
+
+
+class JobCreated(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    category: str
+    target_id: UUID | None = None
+    asset_id: UUID | None = None
+
+
+class JobFailed(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    reason: str
+    error_code: str | None = None
+    failures: int
+
+
+class JobReleased(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    outcome: str
+    free_attempts: int
+
+
+class JobResetStuck(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    retry_job_id: UUID
+
+
+class JobResultCleaned(EventPayload):
+    result_ref: str
+    run_id: UUID | None = None
+
+
+class JobRetried(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    failures: int
+    due_at: str
+    error_code: str | None = None
+    retry_job_id: UUID | None = None
+
+
+class JobSkipped(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    reason: str
+
+
+class JobStarted(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+    worker_id: UUID
+
+
+class ProjectAssetsAdded(EventPayload):
+    project_id: UUID
+    name: str
+    assets: int
+    sample: list[UUID]
+
+
+class ProjectAssetsRemoved(EventPayload):
+    project_id: UUID
+    name: str
+    assets: int
+    sample: list[UUID]
+
+
+class ProjectCreated(EventPayload):
+    project_id: UUID
+    name: str
+
+
+class ProjectDeleted(EventPayload):
+    project_id: UUID
+    name: str
+
+
+class ProjectRunCompleted(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
+
+
+class ProjectRunFailed(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
+
+
+class ProjectRunStarted(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
+
+
+class ProjectTriggerMatched(EventPayload):
+    project_id: UUID
+    name: str
+    cause: str
+    definition_id: UUID
+
+
+class ProjectUpdated(EventPayload):
+    project_id: UUID
+    name: str
+
+
+class ScanScheduleCreated(EventPayload):
+    schedule_id: UUID
+    name: str
+
+
+class ScanScheduleDeleted(EventPayload):
+    schedule_id: UUID
+    name: str
+    reason: str | None = None
+
+
+class ScanScheduleFired(EventPayload):
+    schedule_id: UUID
+    name: str
+    due_at: str
+    run_id: UUID
+
+
+class ScanScheduleMissed(EventPayload):
+    schedule_id: UUID
+    name: str
+    fires: int
+    first_due_at: str
+    last_due_at: str
+
+
+class ScanScheduleSkipped(EventPayload):
+    schedule_id: UUID
+    name: str
+    due_at: str
+    reason: str
+
+
+class ScanScheduleUpdated(EventPayload):
+    schedule_id: UUID
+    name: str
+    change: str
+    reason: str | None = None
+
+
+class TargetCreated(EventPayload):
+    target_id: UUID
+    kind: str
+    value: str
+    network_id: UUID | None = None
+
+
+class TargetDeleted(EventPayload):
+    target_id: UUID
+    kind: str
+    value: str
+
+
+class TargetScanCompleted(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
+
+
+class TargetScanFailed(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
+
+
+class TargetScanStarted(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
+
+
+class TargetUpdated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
+
+
+class VulnerabilityBulkUpdated(EventPayload):
+    vulnerabilities: int
+    after: str
+    reason: str | None = None
+
+
+class VulnerabilityDetected(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    url: str | None = None
+    run_id: UUID | None = None
+
+
+class VulnerabilityReopened(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    run_id: UUID | None = None
+
+
+class VulnerabilityResolved(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    run_id: UUID | None = None
+
+
+class VulnerabilityStatusUpdated(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    before: str
+    after: str
+    reason: str | None = None
+
+
+class VulnerabilityUpdated(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    changes: list[str]
+    comment: str | None = None
+
+
+class WorkItemCancelled(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
+    reason: str | None = None
+
+
+class WorkItemEmitted(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
+    name: str
+    data: Any
+
+
+class WorkItemFailed(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
+    reason: str
+    error_type: str | None = None
+    error_code: str | None = None
+    failures: int
+    epoch: int
+
+
+class WorkflowCreated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
+
+
+class WorkflowDeleted(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
+
+
+class WorkflowRunCancelled(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
+class WorkflowRunCompleted(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
+class WorkflowRunFailed(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
+class WorkflowRunStarted(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
+class WorkflowStepCancelled(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
+
+
+class WorkflowStepCompleted(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
+
+
+class WorkflowStepFailed(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
+
+
+class WorkflowStepSkipped(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
+
+
+class WorkflowTriggerStopped(EventPayload):
+    definition_id: UUID
+    name: str
+    cause: str
+    reason: str
+    targets: int
+    run_id: UUID | None = None
+
+
+class WorkflowUpdated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None

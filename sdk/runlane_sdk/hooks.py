@@ -1,0 +1,54 @@
+"""Functions that an application runs around its handler processes and attempts."""
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, Literal, TypeVar, get_args
+
+from runlane_sdk.errors import InvalidInput
+
+HookName = Literal["start", "before", "error", "after", "stop"]
+HookT = TypeVar("HookT", bound=Callable[..., object])
+Wait = Callable[[Awaitable[Any]], Any]
+
+HOOKS: Final[dict[HookName, list[Callable[..., object]]]] = {name: [] for name in get_args(HookName)}
+
+
+def hook(name: HookName) -> Callable[[HookT], HookT]:
+    """Register a sync or async function as a hook. Only `error` hooks get an argument: the exception.
+
+    `start` and `stop` run once per handler process. The others run per attempt, with `current_context()`.
+    """
+    if name not in HOOKS:
+        raise InvalidInput(f"Unknown hook {name!r}. Use one of: {', '.join(HOOKS)}.", code="kind.hook")
+
+    def register(function: HookT) -> HookT:
+        HOOKS[name].append(function)
+        return function
+
+    return register
+
+
+def run_hooks(name: HookName, wait: Wait, *args: object) -> None:
+    """Run hooks in order. Errors in those that follow the work are logged, and do not change its outcome."""
+    for function in HOOKS[name]:
+        try:
+            if inspect.isawaitable(value := function(*args)):
+                wait(value)
+        except Exception:
+            if name in ("start", "before"):
+                raise
+            logging.getLogger(__name__).exception("The %s hook %r failed.", name, function)
+
+
+@contextmanager
+def attempt_hooks(wait: Wait) -> Iterator[None]:
+    try:
+        run_hooks("before", wait)
+        yield
+    except Exception as error:
+        run_hooks("error", wait, error)
+        raise
+    finally:
+        run_hooks("after", wait)

@@ -1,0 +1,40 @@
+"""Reporting of handlers' exceptions to Sentry, if the application uses it."""
+
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from runlane_sdk.errors import TransientError
+from runlane_sdk.handlers import CurrentItem
+
+
+@contextmanager
+def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
+    """Give an attempt its own Sentry scope, and report its exception unless that only requests a retry."""
+    sentry: Any = sys.modules.get("sentry_sdk")
+    if not hasattr(sentry, "isolation_scope"):  # Added in version 2.
+        yield
+        return
+    with sentry.isolation_scope() as scope:
+        scope.set_tag("runlane.kind", item.kind)
+        scope.set_tag("runlane.item", str(item.id))
+        scope.set_tag("runlane.workspace", str(item.workspace_id))
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, TransientError):
+                sentry.capture_exception(error)
+            raise
+        finally:
+            sentry.flush()  # The process may be killed at any time from now on.
+
+
+def find_threads() -> set[int | None]:
+    """Return the ids of Sentry's threads, which start on first use and keep running."""
+    return {
+        thread.ident
+        for thread in threading.enumerate()
+        if str(getattr(vars(thread).get("_target"), "__module__", "")).startswith("sentry_sdk.")
+    }

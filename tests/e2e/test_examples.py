@@ -1,0 +1,125 @@
+"""The example applications run from their READMEs, in environments without the server."""
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+# Tasks with Django's PostgreSQL backend, and with Sentry's SDK sending to a local receiver.
+PROBES = """
+import os, sentry_sdk
+from asgiref.sync import sync_to_async
+from django.db import connection
+from runlane_sdk import task
+
+@task
+def query():
+    return os.getpid(), connection.cursor().execute("SELECT pg_backend_pid()").fetchone()[0]
+
+@task
+async def query_async():
+    return await sync_to_async(query)()
+
+@task
+def crash(tag: str):
+    sentry_sdk.set_tag(tag, "set")
+    raise RuntimeError("out of paper")
+"""
+PROBE_SETTINGS = """
+import json, psycopg
+from shop.settings import *
+
+URL = json.load(open(".runlane/environment.json"))["RUNLANE_DATABASE_URL"]
+OPTIONS = psycopg.conninfo.conninfo_to_dict(URL)
+DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "NAME": OPTIONS["dbname"],
+                        "OPTIONS": OPTIONS, "CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True}
+"""
+DRIVER = """
+import contextlib, gzip, http.server, json, os, queue, subprocess, sys, threading, time
+from django.db import connection
+from runlane_sdk import Client, WorkFailed
+from probes import crash, query, query_async
+
+events = queue.Queue()
+
+class Sentry(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = gzip.decompress(self.rfile.read(int(self.headers["Content-Length"])))
+        if b"out of paper" in body:
+            events.put(json.loads(body.splitlines()[2]))
+        self.send_response(200)
+        self.end_headers()
+
+server = http.server.HTTPServer(("127.0.0.1", 0), Sentry)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+os.environ.update(SENTRY_DSN=f"http://key@127.0.0.1:{server.server_port}/1", RUNLANE_WORK_SLOTS="1")
+worker = subprocess.Popen([sys.argv[1], "worker", "queue", "--app", "probes"])
+try:
+    while "crash" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
+        assert worker.poll() is None
+        time.sleep(0.2)
+    pids = set()
+    for number, each in enumerate([query, query, query_async, query_async]):
+        item = each.enqueue()
+        pid, backend = item.result(120)
+        pids.add(pid)
+        assert Client().get_item(item.id).attempts == 1
+        with contextlib.suppress(WorkFailed):
+            crash.enqueue(f"own{number}").result(120)
+        tags = events.get(timeout=60)["tags"]
+        assert (tags["runlane.kind"], [tag for tag in tags if "own" in tag]) == ("crash", [f"own{number}"])
+        assert connection.cursor().execute(f"SELECT pg_terminate_backend({backend}, 60000)").fetchone()[0]
+    print(len(pids), "handler process")
+finally:
+    worker.terminate()
+    worker.wait()
+"""
+RUN_PROBES = """
+.venv/bin/pip install "psycopg[binary]"
+DJANGO_SETTINGS_MODULE=probe_settings .venv/bin/python driver.py "$RUNLANE/.venv/bin/runlane"
+"""
+
+
+def run_readme(name: str, folder: Path, extra: str = "") -> str:
+    """Run an example's commands and check the output that their comments promise."""
+    if not shutil.which("curl"):
+        pytest.skip("curl is not installed")
+    shutil.copytree(ROOT / "examples" / name, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
+    steps, stop = re.findall(
+        r"^```sh\n(.*?)^```$", (folder / "README.md").read_text(), re.DOTALL | re.MULTILINE
+    )
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PYTEST"))}
+    path = os.pathsep.join([str(Path(sys.executable).parent), env["PATH"]])
+    result = subprocess.run(
+        ["sh", "-ec", f"trap 'set +e\n{stop}' EXIT\n{steps}{extra}"],
+        cwd=folder,
+        env=env | {"PATH": path, "RUNLANE": str(ROOT), "PIP_COMPILE": "0", "PORT": str(port)},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout[-2000:] + result.stderr
+    for promised in re.findall(r"# prints (.*)", steps):
+        assert promised in result.stdout
+    return result.stdout
+
+
+def test_fastapi_example(tmp_path: Path) -> None:
+    assert "1 passed" in run_readme("fastapi", tmp_path)
+
+
+def test_django_example_with_sentry_and_lost_connections(tmp_path: Path) -> None:
+    for name, source in {"probes": PROBES, "probe_settings": PROBE_SETTINGS, "driver": DRIVER}.items():
+        (tmp_path / f"{name}.py").write_text(source)
+
+    assert "1 handler process" in run_readme("django", tmp_path, RUN_PROBES)
