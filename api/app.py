@@ -33,6 +33,7 @@ from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
 from api.projects.routes import router as projects
 from api.reports.routes import router as reports
+from api.rescans.routes import router as rescans
 from api.resources import open_resources
 from api.runs.routes import router as runs
 from api.schedules.routes import router as schedules
@@ -73,6 +74,7 @@ _ROUTERS: Final = (
     exclusions,
     blackouts,
     inventory,
+    rescans,
     knowledge,
     reports,
     statistics,

@@ -116,6 +116,7 @@ async def list_events(
     if page.sort is not None:
         detail = "Events are always listed newest first. Remove the `sort` parameter."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
+    page.reject_id_suffix()
     arguments = (workspace_id, *astuple(filters), _parse_cursor(page.after), page.limit + 1)
     rows = await query.fetch_all(
         conn, LIST_ALL_EVENTS if workspace_id is None else LIST_EVENTS, EventRow, *arguments

@@ -17,6 +17,7 @@ from runlane.cli.commands import (
     blackouts,
     checks,
     config_profiles,
+    connection,
     connectors,
     dead_letters,
     definitions,
@@ -109,6 +110,8 @@ app.add_typer(members.session_app, name="session")
 app.add_typer(members.group_app, name="permission-group")
 app.add_typer(keys.key_app, name="key")
 app.add_typer(keys.workspace_app, name="workspace")
+app.command("login")(connection.login)
+app.command("status")(connection.status)
 app.command("import")(imports.import_files)
 inventory.register(app)
 app.add_typer(findings.app, name="finding")

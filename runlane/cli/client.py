@@ -1,9 +1,11 @@
 """The REST client for CLI commands, and the profile file that stores the API's URL and key."""
 
 import json
+import os
+import re
 import shlex
 import sys
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cache
@@ -15,6 +17,7 @@ from uuid import UUID
 from runlane.cli.errors import Cause, CommandError, ExitCode, exit_code_of_status
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
+from runlane.core.names import CONSOLE_PATH
 from runlane_sdk import rest
 from runlane_sdk.errors import ApiError, NotConfigured
 from runlane_sdk.rest import PROFILE_FILE, ClientProfile, Json, Query, RestClient, parse_sse, state_dir
@@ -31,8 +34,10 @@ __all__ = [
     "Json",
     "Query",
     "as_object",
+    "console_url",
     "get_field",
     "load_profile",
+    "match_id",
     "open_client",
     "parse_sse",
     "read_profile",
@@ -42,6 +47,14 @@ __all__ = [
 
 _MIN_SUFFIX_LENGTH: Final = 6
 _SEARCH_LIMIT: Final = 1_000
+
+_UNPAGED: Final = frozenset({"blackouts", "exclusions", "mutes"})
+_UNFILTERED: Final = {
+    "assets": {"gone": "true"},
+    "services": {"gone": "true"},
+    "findings": {"status": "any", "sort": "-created_at"},
+}
+"""The parameters that make a list include what it hides by default."""
 
 _RESOURCES: Final = {
     "blackouts": ("Blackout window", "blackout list"),
@@ -94,19 +107,30 @@ class ApiClient(RestClient):
         Raises:
             CommandError: No resource matches, or several do.
         """
-        with suppress(ValueError):
-            return str(UUID(text))
-        query = {"status": "any", "sort": "-created_at"} if path == "/v1/findings" else None
-        ids = [
-            str(row["id"]) for row in self.items(path, query, limit=1 if text == "@last" else _SEARCH_LIMIT)
-        ]
-        matches = ids if text == "@last" else [each for each in ids if each.endswith(text.lower())]
-        if not matches:
-            raise _not_found(path, text, Cause())
-        if len(matches) > 1 or (text != "@last" and len(text) < _MIN_SUFFIX_LENGTH):
-            message = f"The ID suffix {text!r} is too short. Use one of these IDs: {', '.join(matches[:5])}."
+        return match_id(path, text, self.search_ids(path, text))
+
+    def search_ids(self, path: str, text: str) -> Iterator[object]:
+        """Yield the IDs in the list at `path` to which an ID suffix or `@last` may refer."""
+        collection = path.rpartition("/")[2]
+        if collection in _UNPAGED:
+            yield from (row["id"] for row in get_field(self.get(path), "items", list[Json]))
+        elif text == "@last":
+            yield from (row["id"] for row in self.items(path, _UNFILTERED.get(collection), limit=1))
+        elif re.fullmatch(r"[0-9a-f-]{1,36}", suffix := _read_suffix(text)):
+            query = {"id_suffix": suffix, **_UNFILTERED.get(collection, {})}
+            yield from (row["id"] for row in self.items(path, query, limit=5))
+
+    def resolve_asset(self, text: str) -> str:
+        """Return the ID of the asset given as a host name, address, ID, ID suffix or `@last`."""
+        if "." not in text and ":" not in text:
+            return self.resolve("/v1/assets", text)
+        ids = [str(row["id"]) for row in self.items("/v1/assets", {"host": text, "gone": "true"}, limit=5)]
+        if not ids:
+            raise _not_found("assets", text, Cause())
+        if len(ids) > 1:
+            message = f"Asset {text!r} exists in several networks. Specify an ID: {', '.join(ids)}."
             raise CommandError(message, ExitCode.USAGE)
-        return matches[0]
+        return ids[0]
 
     def resolve_name(self, path: str, text: str) -> str:
         """Convert a resource's name or ID (`text`) into its ID.
@@ -142,10 +166,41 @@ class ApiClient(RestClient):
         return _command_error(error)
 
 
+def match_id(path: str, text: str, ids: Iterable[object]) -> str:
+    """Select one of `ids` as `ApiClient.resolve` does. They are not read if `text` is a full ID."""
+    with suppress(ValueError):
+        return str(UUID(text))
+    known, suffix = sorted(str(each) for each in ids if each), _read_suffix(text)
+    matches = known[-1:] if text == "@last" else [each for each in known if each.endswith(suffix)]
+    if not matches:
+        raise _not_found(path, text, Cause())
+    if len(matches) > 1 or (text != "@last" and len(suffix) < _MIN_SUFFIX_LENGTH):
+        message = f"The ID suffix {text!r} is too short. Use one of these IDs: {', '.join(matches[:5])}."
+        raise CommandError(message, ExitCode.USAGE)
+    return matches[0]
+
+
+def _read_suffix(text: str) -> str:
+    return text.lower().removeprefix("…")  # As the console shows it.
+
+
+def _describe_field(path: str, problem: str) -> str:
+    """Word the API's complaint about a request field in terms of the option that set it, if there is one."""
+    name = re.sub(r"^(query|body)\.|\.\d+$", "", path)
+    flag = f"--{name.replace('_', '-')}"
+    values = [repr(value) for option, value in pairwise(sys.argv) if option == flag]
+    subject = f"{flag} {', '.join(values)}" if values else name
+    remedy = problem.removeprefix("Value error, ").replace("Input should be", "Use")
+    return f"Invalid {subject}: {remedy.rstrip('.')}."
+
+
 def _command_error(error: ApiError) -> CommandError:
     if error.status is None:
         return CommandError(error.detail, ExitCode.UNREACHABLE, hint="runlane doctor")
     exit_code = exit_code_of_status(error.status)
+    if error.code == "request.invalid" and error.fields:
+        lines = dict.fromkeys(_describe_field(*each) for each in error.fields.items())
+        return CommandError("\n".join(lines), exit_code, cause=Cause(error.code, error.request_id))
     cause = Cause(error.code, error.request_id, error.fields)
     # "run.not_found" for /v1/runs/ID/cancel refers to the path segment after "runs".
     resource, _, reason = cause.code.partition(".")
@@ -194,7 +249,15 @@ def load_profile() -> ClientProfile:
     try:
         return rest.load_profile()
     except NotConfigured as error:
-        raise CommandError(error.detail, ExitCode.UNAUTHENTICATED, hint="runlane up") from error
+        raise CommandError(
+            error.detail, ExitCode.UNAUTHENTICATED, hint="runlane up, or runlane login URL"
+        ) from error
+
+
+def console_url(path: str) -> str:
+    """Return the URL of a console page, such as `/runs`."""
+    origin = os.environ.get("RUNLANE_PUBLIC_URL") or load_profile().api_url
+    return f"{origin.rstrip('/')}{CONSOLE_PATH}{path}"
 
 
 def read_profile(path: Path) -> ClientProfile | None:

@@ -4,11 +4,14 @@ from typing import TYPE_CHECKING, Final
 
 from typer.core import TyperGroup
 
+from runlane.cli.aliases import normalize
+from runlane.cli.completion import add_completion
+
 if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
 
 SECTIONS: Final = {
-    "Getting started": ("scan", "demo", "up", "sign-in", "down", "doctor"),
+    "Getting started": ("scan", "demo", "up", "status", "sign-in", "login", "down", "doctor"),
     "Targets": ("target", "group", "network", "project"),
     "Scans": ("run", "import", "step", "job", "operation", "schedule"),
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
@@ -38,6 +41,8 @@ run start --target 127.0.0.1 --watch
 finding list --target 127.0.0.1 --severity high
 api
 asset list --target lab.test
+asset show dev.lab.test
+asset rescan dev.lab.test
 blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
 blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
 check list
@@ -46,7 +51,8 @@ config-profile save dnsprobe slow --set timeout_s=10
 connector validate manifest.yaml
 connector create manifest.yaml
 definition show domain_discovery
-definition save @discovery.yaml
+definition save discovery.yaml
+definition edit nightly
 dlq list --status open
 dlq redrive --lane integrations
 docs --check
@@ -65,6 +71,7 @@ finding severity low FINDING_ID --reason 'Internal only'
 finding comment 'Patch scheduled' FINDING_ID
 exposure list --target lab.test --exploited
 finding triage false_positive FINDING_ID --reason 'Test page'
+finding retest FINDING_ID
 gateway
 group create production --tag prod
 group add production lab.test
@@ -89,6 +96,7 @@ lane status
 lane pause integrations --reason Maintenance
 lanes
 limit set --toolset probe --in-progress 20
+login https://runlane.example.test
 member invite ana@example.test --group analysts
 member update ana@example.test --group admins
 session list
@@ -123,6 +131,7 @@ service show app.lab.test:443
 sign-in
 sign-in ana@example.com --workspace acme --group analysts
 stats jobs.failed --days 90 --by week
+status
 step cancel @last ports
 summary lab.test
 sweep list
@@ -154,7 +163,7 @@ class RootGroup(TyperGroup):
         """Add the usage examples to all help pages, then parse the arguments."""
         # The examples must be added first, because parsing is what prints --help.
         _complete_help(self, "")
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, normalize(self, args))
 
     def format_commands(self, ctx: "Context", formatter: "HelpFormatter") -> None:
         """List the commands under their section headings."""
@@ -167,6 +176,7 @@ class RootGroup(TyperGroup):
 
 
 def _complete_help(command: "Command", prefix: str) -> None:
+    add_completion(command)
     # An explicit summary is wrapped in command lists instead of being truncated.
     command.short_help = command.get_short_help_str(_MAX_SUMMARY_LENGTH)
     if examples := [f"  runlane {line}" for line in EXAMPLES if f"{line} ".startswith(prefix)]:

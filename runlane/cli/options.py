@@ -56,6 +56,7 @@ Options = Annotated[
     list[str] | None,
     typer.Option("--set", help="STEP.OPTION=VALUE; use * for all steps. Repeatable."),
 ]
+AssetRef = Annotated[str, typer.Argument(help="Host name, IP address, ID or ID suffix.")]
 JobId = Annotated[str, typer.Argument(help="Job ID, ID suffix or @last.")]
 PlatformFlag = Annotated[
     bool, typer.Option("--platform", help="Apply to all workspaces. Requires a platform key.")
@@ -116,10 +117,11 @@ def read_definition(text: str) -> object:
     from runlane.registry.definitions.model import load_definition
 
     try:
-        source = Path(text[1:]).read_bytes()
+        source = sys.stdin.buffer.read() if text == "@-" else Path(text[1:]).read_bytes()
     except OSError as error:
         raise CommandError(f"Cannot read {text[1:]}: {error.strerror}.", ExitCode.USAGE) from error
-    return load_definition(source)
+    document = load_definition(source)
+    return document if "jobs" in document else document.get("body", document)  # From `show --json`.
 
 
 def without_none(**values: str | None) -> dict[str, str]:

@@ -15,6 +15,8 @@ from runlane.cli.errors import CommandError, ExitCode
 
 _TIME_SUFFIXES: Final = ("_at", "_seen")
 """Suffixes of keys whose values are timestamps."""
+_ID_KEYS: Final = frozenset({"id", "item_id", "job_id", "key_id", "run_id", "target_id", "worker_id"})
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CONTROL_NAMES: Final = {
     "\x1b": "ESC",
     "\r": "CR",
@@ -39,6 +41,8 @@ class Column:
     heading: str
     key: str
     first_line_only: bool = False
+    full_id: bool = False
+    """Keeps an ID whole, because options such as --network take only a name or a full ID."""
 
 
 def print_json(value: object) -> None:
@@ -47,7 +51,7 @@ def print_json(value: object) -> None:
 
 
 def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) -> None:
-    """Print a table: aligned on a terminal, tab-separated in a pipe."""
+    """Print a table: aligned and with short IDs on a terminal, tab-separated in a pipe."""
     headings = [column.heading for column in columns]
     if not sys.stdout.isatty():
         cells = [[escape_controls(_pick(row, column)) for column in columns] for row in rows]
@@ -55,7 +59,7 @@ def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) 
             print("\t".join(line))
         return
     now = datetime.now(UTC)
-    cells = [[_format_cell(_pick(row, column), column.key, now) for column in columns] for row in rows]
+    cells = [[_format_cell(_pick(row, column), column, now) for column in columns] for row in rows]
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -64,7 +68,7 @@ def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) 
     for heading in headings:
         table.add_column(
             heading,
-            overflow="fold" if heading in ("ID", "HOST", "LOCATION") else "ellipsis",
+            overflow="fold" if heading in ("ID", "HOST", "LOCATION", "URL") else "ellipsis",
             no_wrap=heading == "ID",
         )
     for line in cells:
@@ -133,8 +137,10 @@ def print_error(error: CommandError) -> None:
         note(f"  try: {error.hint}")
 
 
-def _format_cell(value: object, key: str, now: datetime) -> str:
-    is_time = isinstance(value, str) and key.endswith(_TIME_SUFFIXES)
+def _format_cell(value: object, column: Column, now: datetime) -> str:
+    if column.key in _ID_KEYS and not column.full_id and _UUID.fullmatch(str(value)):
+        return str(value)[-8:]  # The first digits are a timestamp.
+    is_time = isinstance(value, str) and column.key.endswith(_TIME_SUFFIXES)
     return format_age(str(value), now) if is_time else escape_controls(value)
 
 

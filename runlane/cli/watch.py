@@ -1,5 +1,6 @@
 """Display a run's progress as a live table, plain lines or JSON."""
 
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -87,23 +88,27 @@ def open_view(*, is_json: bool) -> Iterator[Show]:
 
 
 class _LinePrinter:
-    """Prints status changes immediately, and changed job counts at most every `PROGRESS_INTERVAL_S`."""
+    """Prints a step when it ends, and while it runs, its job counts at most every `PROGRESS_INTERVAL_S`."""
 
     def __init__(self) -> None:
-        self._printed: dict[str, tuple[str, str, float]] = {}
+        self._printed: dict[str, str] = {}
+        self._progress_at = -math.inf
 
     def show(self, state: Json) -> None:
+        is_due = time.monotonic() - self._progress_at >= PROGRESS_INTERVAL_S
+        if is_due:
+            self._progress_at = time.monotonic()
         for step in get_field(state, "steps", list[Json]):
             completed, total = _progress(step)
-            self._print_if_changed(str(step["step_id"]), str(step["status"]), f" {completed}/{total}")
+            has_ended = step["status"] not in (StepStatus.WAITING, StepStatus.RUNNING)
+            if (total and (has_ended or is_due)) or (has_ended and step["status"] != StepStatus.COMPLETED):
+                self._print_if_changed(str(step["step_id"]), f"{step['status']} {completed}/{total}")
         self._print_if_changed(f"run {state['id']}", f"{state['status']}{_blocked(state)}")
 
-    def _print_if_changed(self, subject: str, status: str, counts: str = "") -> None:
-        old_status, old_counts, printed_at = self._printed.get(subject, ("", "", 0.0))
-        now = time.monotonic()
-        if status != old_status or (counts != old_counts and now - printed_at >= PROGRESS_INTERVAL_S):
-            self._printed[subject] = (status, counts, now)
-            note(f"{subject}: {status}{counts}")
+    def _print_if_changed(self, subject: str, text: str) -> None:
+        if self._printed.get(subject) != text:
+            self._printed[subject] = text
+            note(f"{subject}: {text}")
 
 
 def render(state: Json) -> Group:

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeAlias
 from uuid import UUID
 
 import orjson
-from sqlalchemy import BigInteger, ColumnElement, Select, tuple_
+from sqlalchemy import BigInteger, ColumnElement, Select, Text, tuple_
 
 from runlane.core.errors import Invalid
 from runlane.db import query
@@ -30,6 +30,13 @@ class PageRequest:
     """The opaque cursor returned with the previous page."""
     sort: str | None = None
     """The name of an order, prefixed with `-` for descending. None selects the default."""
+    id_suffix: str | None = None
+    """If set, only rows whose ID ends with this are listed."""
+
+    def reject_id_suffix(self) -> None:
+        if self.id_suffix is not None:
+            detail = "This list cannot be searched by ID. Remove `id_suffix`."
+            raise Invalid(detail, code="request.invalid", fields={"id_suffix": detail})
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +78,10 @@ async def fetch_page(
     if columns is None:
         detail = f"Sort by one of: {', '.join(orders)}. Prefix the name with '-' for descending order."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
+    if "id" not in statement.selected_columns:
+        request.reject_id_suffix()
+    elif request.id_suffix is not None:
+        statement = statement.where(statement.selected_columns.id.cast(Text).endswith(request.id_suffix))
     descending = sort.startswith("-")
     if request.after is not None:
         values = _read_cursor(request.after, sort, columns)

@@ -143,7 +143,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
         """WITH asset AS (
              INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
              SELECT workspace_id, id, 'found.lab.test', '{}', now(), now() FROM targets
-             WHERE workspace_id = $1 LIMIT 1 RETURNING id
+             WHERE workspace_id = $1 ORDER BY id LIMIT 1 RETURNING id
            )
            INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
                                         first_seen, last_seen)

@@ -25,6 +25,7 @@ from api.console.components import (
     run_tabs,
 )
 from api.console.formatting import plural, sentence, with_query
+from api.console.pages.rescans import retest_outcome
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
@@ -225,6 +226,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     entries = [(each.created_at, each.actor, each.summary, each.comment) for each in timeline.items]
     blocks = [
         Notice(Mono(finding.matched_at or finding.location)),
+        *await retest_outcome(context, finding_id),
         Text("Evidence", finding.evidence),
         Row(advice) if finding.description or finding.remediation else None,
         Text("How to reproduce", finding.reproduction),
@@ -243,5 +245,8 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         _title(finding),
         blocks,
         badges=[Severity(finding.severity), Status(finding.status), *_flags(finding), sentence(plan)],
-        actions=[f"/findings/{name}?ids={finding_id}" for name in ("comment", "assign", "triage")],
+        actions=[
+            f"/findings/{finding_id}/retest",
+            *(f"/findings/{name}?ids={finding_id}" for name in ("comment", "assign", "triage")),
+        ],
     )

@@ -33,6 +33,7 @@ from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.knowledge import load_exposures
+from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
@@ -41,6 +42,7 @@ from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
 from runlane.registry.inventory import counts, queries
 from runlane.registry.runs.exclusions import find_excluded_assets
+from runlane.registry.targets.overlaps import list_asset_targets
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
 
@@ -219,10 +221,11 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     query = validate(InventoryQuery, {"asset": asset_id, "gone": True, "limit": 20})
     asset = await _get_asset(context, asset_id)
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
+    target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, asset_id)
     facts = {
         "Addresses": asset.addresses,
         **{f"{kind} records": values for kind, values in asset.records.items() if kind not in ("A", "AAAA")},
-        "Target": await link_targets(context, [asset.target_id]),
+        "Target": await link_targets(context, target_ids),
         "First seen": asset.first_seen,
         "Last seen": asset.last_seen,
         "Gone since": asset.gone_at,
@@ -241,6 +244,7 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     warning = Link("An exclusion covers this host, so its results may be out of date.", "/scope")
     blocks = [
         Notice(warning if is_excluded else None, "warn"),
+        *await rescan_outcome(context, asset_id),
         Facts(facts),
         table,
         await load_exposures(context, asset=asset_id),
@@ -257,6 +261,7 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
             f"/inventory/assets/{asset_id}/delete",
             None if is_excluded else with_query("/scope/exclusions/new", value=asset.value),
             f"/report?asset={asset_id}",
+            f"/inventory/assets/{asset_id}/rescan",
         ],
     )
 

@@ -77,7 +77,7 @@ def delete(
 ) -> None:
     """Delete a blackout window (no-scan period). Jobs that were waiting for it to end can start at once."""
     with open_client() as client:
-        result = client.delete(f"/v1/blackouts/{window_id}", reason)
+        result = client.delete(f"/v1/blackouts/{client.resolve('/v1/blackouts', window_id)}", reason)
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)
 
 

@@ -1,5 +1,10 @@
 """The `runlane definition` commands."""
 
+import os
+import shlex
+import subprocess
+from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Annotated, Final
 
 import typer
@@ -7,7 +12,8 @@ import typer
 from runlane.cli.client import Json, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort, read_definition
-from runlane.cli.output import Column, Listing, print_fields, print_json, print_list, print_result
+from runlane.cli.output import Column, Listing, note, print_json, print_list, print_result
+from runlane.core.errors import RunlaneError
 
 app = typer.Typer(no_args_is_help=True, help="Manage scan definitions and their event triggers.")
 
@@ -26,18 +32,41 @@ DefinitionName = Annotated[str, typer.Argument(help="Definition name, ID or @las
 
 @app.command("save")
 def save(
-    file: Annotated[str, typer.Argument(help="@file with a definition (YAML or JSON).")],
+    file: Annotated[str, typer.Argument(help="A YAML or JSON file, or - for standard input.")],
     as_json: JsonFlag = False,
 ) -> None:
     """Save a new version of a scan definition (the steps of a scan).
 
     If the definition lists events under its `on` key, those events start the scan automatically.
     """
-    if not file.startswith("@"):
-        raise CommandError(f"Prefix the name of the definition file with @, as in @{file}.", ExitCode.USAGE)
     with open_client() as client:
-        saved = client.put(PATH, {"definition": read_definition(file)})
+        saved = client.put(PATH, {"definition": read_definition(f"@{file.removeprefix('@')}")})
     print_result(saved, f"Saved definition {saved['name']}, version {saved['version']}.", as_json=as_json)
+
+
+@app.command("edit")
+def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> None:
+    """Open a scan definition in $VISUAL or $EDITOR and save it. Rename a built-in one to save a copy."""
+    import yaml
+
+    text = yaml.safe_dump(_find(definition)["body"], sort_keys=False)
+    with NamedTemporaryFile("w", suffix=".yaml", delete=False) as file:
+        file.write(text)
+    path, editor = Path(file.name), os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    hint = f"edit {path}, then runlane definition save {path}"
+    try:
+        subprocess.run([*shlex.split(editor), path], check=True)  # The user's own editor.
+    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+        raise CommandError(f"The editor {editor!r} failed: {error}", ExitCode.USAGE, hint=hint) from error
+    try:
+        if path.read_text() == text:
+            note("Nothing was changed.")
+        else:
+            save(str(path), as_json)
+    except (CommandError, RunlaneError):
+        note(f"Your changes are not saved. To keep them, {hint}")
+        raise
+    path.unlink()
 
 
 @app.command("list")
@@ -48,16 +77,15 @@ def list_definitions(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = F
 
 @app.command("show")
 def show(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> None:
-    """Show the current version of a scan definition."""
-    import json
+    """Show the current version of a scan definition, in a form that `save` accepts."""
+    import yaml
 
-    with open_client() as client:
-        found = _builtin().get(definition) or client.get(f"{PATH}/{client.resolve_name(PATH, definition)}")
+    found = _find(definition)
     if as_json:
         print_json(found)
         return
-    print_fields([(key.upper(), found[key]) for key in ("id", "name", "version", "created_at")])
-    print(json.dumps(found["body"], indent=2))
+    print(f"# Version {found['version']} of {found['id']}" if found["id"] else "# Built in")
+    print(yaml.safe_dump(found["body"], sort_keys=False), end="")
 
 
 @app.command("versions")
@@ -80,6 +108,11 @@ def delete(
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve_name(PATH, definition)}", reason)
     print_result(result, f"Deleted definition {result['name']}.", as_json=as_json)
+
+
+def _find(definition: str) -> Json:
+    with open_client() as client:
+        return _builtin().get(definition) or client.get(f"{PATH}/{client.resolve_name(PATH, definition)}")
 
 
 def _builtin() -> dict[str, Json]:

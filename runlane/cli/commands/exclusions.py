@@ -69,7 +69,8 @@ def delete(
 ) -> None:
     """Delete a scan exclusion. Jobs that were skipped or cancelled because of it are not restarted."""
     with open_client() as client:
-        result = client.delete(f"{COLLECTION.path(platform)}/{exclusion_id}", reason)
+        path = COLLECTION.path(platform)
+        result = client.delete(f"{path}/{client.resolve(path, exclusion_id)}", reason)
     print_result(
         result, f"Deleted exclusion {result['id']} for {result['kind']} {result['value']}.", as_json=as_json
     )

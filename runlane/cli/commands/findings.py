@@ -10,7 +10,17 @@ from typing import Annotated, Any, Final
 import typer
 
 from runlane.cli.client import Json, Query, get_field, open_client
-from runlane.cli.commands.inventory import Host, Product, Run, Technology, Title, print_details, print_section
+from runlane.cli.commands.inventory import (
+    FINDING_COLUMNS,
+    Host,
+    Product,
+    Run,
+    Technology,
+    Title,
+    print_details,
+    print_section,
+)
+from runlane.cli.commands.rescans import retest_finding
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Sort, without_none
 from runlane.cli.output import (
@@ -62,10 +72,6 @@ _GROUPS: Final = (
     Column("SEVERITY", "worst.severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
     Column("EXPLOITED", "exploited"), Column("OVERDUE", "overdue"), Column("EXAMPLE", "worst.location"),
 )  # fmt: skip
-_FINDINGS: Final = (
-    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
-    Column("STATUS", "status"), Column("ASSIGNEE", "assignee"), Column("DUE", "due_on"), Column("ID", "id"),
-)  # fmt: skip
 _FINDING_SECTIONS: Final = ("evidence", "description", "reproduction", "remediation")
 _NOT_FINDING_DETAILS: Final = (
     *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "asset_id",
@@ -100,7 +106,7 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
 @_with_filters
 def list_findings(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List open findings and exposures, the riskiest first."""
-    print_list(Listing("/v1/findings", _FINDINGS, limit, sort, as_json), filters)
+    print_list(Listing("/v1/findings", FINDING_COLUMNS, limit, sort, as_json), filters)
 
 
 @app.command("groups")
@@ -227,6 +233,9 @@ def comment(
 ) -> None:
     """Add a comment to the timeline of findings."""
     _update({"comment": text}, ids, filters, is_all, as_json)
+
+
+app.command("retest")(retest_finding)
 
 
 def _or_null(text: str) -> str | None:

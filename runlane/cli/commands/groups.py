@@ -21,7 +21,8 @@ app = typer.Typer(no_args_is_help=True, help="Manage named groups of targets.")
 
 PATH: Final = "/v1/target-groups"
 COLUMNS = (
-    Column("ID", "id"), Column("NAME", "name"), Column("TAGS", "tags"), Column("BY", "created_by"),
+    Column("ID", "id", full_id=True),
+    Column("NAME", "name"), Column("TAGS", "tags"), Column("BY", "created_by"),
     Column("CREATED", "created_at"),
 )  # fmt: skip
 TARGET_COLUMNS = (Column("ID", "id"), Column("TARGET", "value"), Column("TAGS", "tags"))

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.client import ApiClient, Json, get_field, match_id, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
@@ -201,7 +201,7 @@ def deliveries(integration: Integration, limit: Limit = 50, as_json: JsonFlag = 
 def delivery(delivery: Delivery, as_json: JsonFlag = False) -> None:
     """Show one message to an integration (a delivery) and the attempts to send it."""
     with open_client() as client:
-        found = client.get(f"{DELIVERIES}/{delivery}")
+        found = client.get(f"{DELIVERIES}/{_resolve_delivery(client, delivery)}")
     if as_json:
         print_json(found)
         return
@@ -254,7 +254,7 @@ def replay(
 def redeliver(delivery: Delivery, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Send a past message to its integration again, with the same event ID."""
     with open_client() as client:
-        result = client.post(f"{DELIVERIES}/{delivery}/replay", {"reason": reason})
+        result = client.post(f"{DELIVERIES}/{_resolve_delivery(client, delivery)}/replay", {"reason": reason})
     print_created(result, result["id"], "Queued for redelivery.", as_json=as_json)
 
 
@@ -295,3 +295,8 @@ def _secrets(file: Path | None) -> Json:
             ExitCode.USAGE,
         )
     return found
+
+
+def _resolve_delivery(client: ApiClient, text: str) -> str:
+    paths = (f"{PATH}/{row['id']}/deliveries" for row in client.items(PATH))
+    return match_id(DELIVERIES, text, (each for path in paths for each in client.search_ids(path, text)))

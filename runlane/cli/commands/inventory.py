@@ -1,17 +1,16 @@
 """Commands for scan results: assets, services, URLs and screenshots."""
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
-from uuid import UUID
 
 import typer
 
-from runlane.cli.client import ApiClient, Json, Query, get_field, open_client
+from runlane.cli.client import ApiClient, Json, Query, console_url, get_field, open_client
+from runlane.cli.commands import rescans
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import AssetRef, JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
     Column,
     Listing,
@@ -21,6 +20,7 @@ from runlane.cli.output import (
     print_json,
     print_list,
     print_result,
+    print_rows,
     write_new_file,
 )
 from runlane.cli.reports import SERVICE_COLUMNS
@@ -70,6 +70,10 @@ _LISTS: Final = {
         (Column("URL", "url"), Column("STATUS", "status"), Column("TYPE", "content_type")),
     ),
 }  # fmt: skip
+FINDING_COLUMNS: Final = (
+    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
+    Column("STATUS", "status"), Column("ASSIGNEE", "assignee"), Column("DUE", "due_on"), Column("ID", "id"),
+)  # fmt: skip
 _SERVICE_FIELDS: Final = (
     "id", "host", "address", "port", "protocol", "is_tls", "service", "product", "version", "cpe", "banner",
     "url", "status", "final_url", "title", "server", "technologies", "favicon_sha256", "body_sha256",
@@ -83,6 +87,8 @@ def register(app: typer.Typer) -> None:
         group = typer.Typer(no_args_is_help=True, help=resource.help)
         group.command("list", help=resource.help)(_command(resource))
         if noun == "asset":
+            group.command("show")(show_asset)
+            group.command("rescan")(rescans.rescan_asset)
             group.command("delete")(delete_asset)
         if noun == "screenshot":
             group.command("download")(download_screenshot)
@@ -92,30 +98,34 @@ def register(app: typer.Typer) -> None:
 
 
 def delete_asset(
-    asset: Annotated[str, typer.Argument(help="Host name, IP address or ID.")],
-    target: Target = None,
+    asset: AssetRef,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Delete an asset with its services, URLs, screenshots and findings. This cannot be undone."""
     with open_client() as client:
-        deleted = client.delete(f"/v1/assets/{_resolve_asset(client, asset, target)}", reason)
+        deleted = client.delete(f"/v1/assets/{client.resolve_asset(asset)}", reason)
     print_result(deleted, f"Deleted asset {deleted['value']}.", as_json=as_json)
 
 
-def _resolve_asset(client: ApiClient, asset: str, target: str | None) -> str:
-    with suppress(ValueError):
-        return str(UUID(asset))
-    # The filter also matches the names that resolve to an address.
-    rows = client.items("/v1/assets", _build_query(target, None, None, host=asset, gone="true"))
-    ids = [str(row["id"]) for row in rows if row["value"] == asset.lower()]
-    if not ids:
-        raise CommandError(f"Asset {asset!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset list")
-    if len(ids) > 1:
-        raise CommandError(
-            f"{len(ids)} targets have the asset {asset!r}. Choose one with --target.", ExitCode.USAGE
-        )
-    return ids[0]
+def show_asset(asset: AssetRef, as_json: JsonFlag = False) -> None:
+    """Show a host with its open ports and open findings."""
+    with open_client() as client:
+        scope = {"asset": client.resolve_asset(asset)}
+        found = next(client.items("/v1/assets", scope | {"gone": "true"}), None)
+        if found is None:
+            raise CommandError(f"Asset {asset!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset list")
+        services = list(client.items("/v1/services", scope | {"sort": "port"}))
+        findings = list(client.items("/v1/findings", scope))
+    if as_json:
+        print_json(found | {"services": services, "findings": findings})
+        return
+    found["console"] = console_url(f"/inventory/assets/{found['id']}")
+    print_details(found, ("id", "value", "addresses", "first_seen", "last_seen", "gone_at", "console"))
+    for rows, columns in ((services, SERVICE_COLUMNS), (findings, FINDING_COLUMNS)):
+        if rows:
+            print()
+            print_rows(rows, columns)
 
 
 def show_service(

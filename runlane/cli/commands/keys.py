@@ -14,7 +14,7 @@ from uuid import UUID
 
 import typer
 
-from runlane.cli.client import PROFILE_FILE, Json, read_profile, state_dir
+from runlane.cli.client import PROFILE_FILE, Json, match_id, read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Allow, JsonFlag, Reason
 from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
@@ -33,7 +33,7 @@ _COLUMNS: Final = (
     Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
 )  # fmt: skip
 _WORKSPACE_COLUMNS: Final = (
-    Column("ID", "id"), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
+    Column("ID", "id", full_id=True), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
     Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN RUNS", "max_open_runs"),
 )  # fmt: skip
 _DELETED_COLUMNS: Final = (
@@ -45,7 +45,7 @@ _DELETED_COLUMNS: Final = (
 LOCAL_MEMBER: Final = "admin"
 """The member that `runlane up` creates."""
 
-Key = Annotated[UUID, typer.Argument(help="Key ID, from `runlane key list`.")]
+Key = Annotated[str, typer.Argument(help="Key ID, from `runlane key list`.")]
 
 
 @key_app.command("create")
@@ -329,15 +329,15 @@ def rotate(
     """Replace an API key with a new one that has the same scopes and keeps its scan workers."""
     from runlane.workspaces import api_keys
 
-    settings = _load_settings()
+    settings, key_id = _load_settings(), _resolve_key(key)
     pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
 
     async def operation(conn: "Connection") -> api_keys.CreatedKey:
-        return await api_keys.rotate_key(conn, key, overlap * 3600, pepper)
+        return await api_keys.rotate_key(conn, key_id, overlap * 3600, pepper)
 
     created = asyncio.run(in_transaction(settings, operation))
     print_created(
-        {"id": str(created.key_id), "key": created.plaintext, "replaces": str(key)},
+        {"id": str(created.key_id), "key": created.plaintext, "replaces": str(key_id)},
         created.plaintext,
         f"Created key {created.key_id}. Save it now; it cannot be shown again. "
         f"The old key expires in {overlap:g} h.",
@@ -350,12 +350,21 @@ def revoke(key: Key, as_json: JsonFlag = False) -> None:
     """Revoke an API key, with the scan workers, invitations, sessions and keys that it issued."""
     from runlane.workspaces import api_keys
 
+    key_id = _resolve_key(key)
+
     async def operation(conn: "Connection") -> bool:
-        return await api_keys.revoke_key(conn, key)
+        return await api_keys.revoke_key(conn, key_id)
 
     is_new = asyncio.run(in_transaction(_load_settings(), operation))
     print_result(
-        {"id": str(key), "revoked": is_new},
+        {"id": str(key_id), "revoked": is_new},
         f"Revoked key {key}." if is_new else f"Key {key} was already invalid.",
         as_json=as_json,
     )
+
+
+def _resolve_key(text: str) -> UUID:
+    from runlane.workspaces import api_keys
+
+    found = asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))
+    return UUID(match_id("keys", text, (each.id for each in found)))

@@ -1,7 +1,6 @@
 """The `runlane member`, `runlane session` and `runlane permission-group` commands."""
 
 from typing import Annotated, Final
-from uuid import UUID
 
 import typer
 
@@ -88,13 +87,13 @@ def list_sessions(limit: Limit = 50, as_json: JsonFlag = False) -> None:
 
 @session_app.command("end")
 def end_session(
-    session: Annotated[UUID, typer.Argument(help="Session ID, from `runlane session list`.")],
+    session: Annotated[str, typer.Argument(help="Session ID, from `runlane session list`.")],
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """End a console session."""
     with open_client() as client:
-        result = client.delete(f"/v1/sessions/{session}", reason)
+        result = client.delete(f"/v1/sessions/{client.resolve('/v1/sessions', session)}", reason)
     print_result(result, f"Ended a session of {result['member']}.", as_json=as_json)
 
 
@@ -127,7 +126,7 @@ def delete_group(name: Group, reason: Reason = None, as_json: JsonFlag = False) 
 
 def _find_path(client: ApiClient, noun: str, text: str) -> str:
     for row in get_field(client.get(f"/v1/{noun}s"), "items", list[Json]):
-        if text in (row["name"], row["id"]):
+        if text in (row["name"], row["id"], str(row["id"])[-8:]):
             return f"/v1/{noun}s/{row['id']}"
     message = f"{noun.replace('-', ' ').capitalize()} {text!r} not found."
     raise CommandError(message, ExitCode.NOT_FOUND, hint=f"runlane {noun} list")

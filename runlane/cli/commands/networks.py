@@ -19,7 +19,8 @@ app = typer.Typer(no_args_is_help=True, help="Manage internal networks with dedi
 
 PATH: Final = "/v1/networks"
 COLUMNS = (
-    Column("ID", "id"), Column("NAME", "name"), Column("CIDRS", "cidrs"), Column("BY", "created_by"),
+    Column("ID", "id", full_id=True),
+    Column("NAME", "name"), Column("CIDRS", "cidrs"), Column("BY", "created_by"),
     Column("CREATED", "created_at"),
 )  # fmt: skip
 

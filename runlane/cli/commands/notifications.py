@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.client import Json, get_field, match_id, open_client
 from runlane.cli.commands import events
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort
@@ -98,7 +98,7 @@ def unmute(
 ) -> None:
     """End a mute (a temporary suppression of notifications) early."""
     with open_client() as client:
-        result = client.delete(f"{PATH}/mutes/{mute_id}", reason)
+        result = client.delete(f"{PATH}/mutes/{client.resolve(f'{PATH}/mutes', mute_id)}", reason)
     print_result(result, f"Ended mute {result['id']}.", as_json=as_json)
 
 
@@ -142,18 +142,17 @@ def delete_rule(
     """Delete a notification rule."""
     with open_client() as client:
         rows = get_field(client.get(f"{PATH}/rules"), "items", list[Json])
-        found = [row["id"] for row in rows if rule in {row["name"], row["id"]} and row["id"]]
-        if not found:
-            hint = "runlane notification rule list"
-            raise CommandError(f"Notification rule {rule!r} not found.", ExitCode.NOT_FOUND, hint=hint)
-        result = client.delete(f"{PATH}/rules/{found[0]}", reason)
+        ids = {row["name"]: str(row["id"]) for row in rows if row["id"]}
+        result = client.delete(
+            f"{PATH}/rules/{ids.get(rule) or match_id('rules', rule, ids.values())}", reason
+        )
     print_result(result, f"Deleted rule {result['name']}.", as_json=as_json)
 
 
 def _mark(state: str, ids: list[str] | None, select_all: bool, as_json: bool) -> None:
     if select_all == bool(ids):
         raise CommandError("Specify either notification IDs or --all.", ExitCode.USAGE)
-    body: Json = {"all": True} if select_all else {"ids": ids}
     with open_client() as client:
+        body: Json = {"ids": [client.resolve(PATH, each) for each in ids]} if ids else {"all": True}
         result = client.post(f"{PATH}/{state}", body)
     print_result(result, f"Notifications updated: {result['changed']}.", as_json=as_json)

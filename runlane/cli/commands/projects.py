@@ -21,7 +21,8 @@ app = typer.Typer(no_args_is_help=True, help="Organize assets into projects by r
 
 PATH: Final = "/v1/projects"
 COLUMNS = (
-    Column("ID", "id"), Column("NAME", "name"), Column("VERSION", "version"), Column("BY", "created_by"),
+    Column("ID", "id", full_id=True),
+    Column("NAME", "name"), Column("VERSION", "version"), Column("BY", "created_by"),
     Column("CREATED", "created_at"),
 )  # fmt: skip
 ASSET_COLUMNS = (

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import typer
 
-from runlane.cli.client import Json, get_field, load_profile, open_client
+from runlane.cli.client import Json, console_url, get_field, load_profile, open_client
 from runlane.cli.errors import ExitCode
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
@@ -76,6 +76,9 @@ StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run s
 
 @app.command("start")
 def start(
+    values: Annotated[
+        list[str] | None, typer.Argument(metavar="[TARGET]...", help="Same as --target.")
+    ] = None,
     target: Targets = None,
     group: Groups = None,
     tag: Tags = None,
@@ -89,6 +92,7 @@ def start(
     as_json: JsonFlag = False,
 ) -> None:
     """Start a scan of the selected targets, groups and tags."""
+    target = [*(values or ()), *(target or ())]
     with open_client() as client:
         body = new_run(definition, options) | selection(client, target, group, tag)
         body["priority"] = priority
@@ -96,8 +100,10 @@ def start(
             body["name"] = name
         started = client.post(PATH, body, idempotent=True)
     run_id = str(started["run_id"])
-    if not as_json and (url := _temporal_url(run_id)):
-        note(f"Temporal UI: {url}")
+    if not as_json:
+        note(f"Console: {console_url(f'/runs/{run_id}')}")
+        if url := _temporal_url(run_id):
+            note(f"Temporal UI: {url}")
     if follow:
         watch(run_id, as_json=as_json)
     elif as_json:
@@ -132,6 +138,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     hidden = get_field(found, "targets_total", int) - len(values)
     fields = [(column.heading, found[column.key]) for column in COLUMNS]
     fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
+    fields.append(("CONSOLE", console_url(f"/runs/{found['id']}")))
     if url := _temporal_url(str(found["id"])):
         fields.append(("TEMPORAL UI", url))
     print_fields(fields)

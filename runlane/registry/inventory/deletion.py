@@ -1,4 +1,3 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Deletion of an asset and everything that was found on it."""
 
 from dataclasses import dataclass
@@ -12,18 +11,14 @@ from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection
-from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
 from runlane.db.tables import asset_services, assets, screenshots
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.inventory import AssetDeleted
+from runlane.registry.targets.overlaps import list_asset_targets
 from runlane.registry.targets.service import lock_idle_target
 
 _HINT: Final = "List assets with `runlane asset list`."
-
-_TARGETS: Final = f"""
-SELECT t.id FROM assets a, {containing_sql("a")} t WHERE a.workspace_id = $1 AND a.id = $2 ORDER BY t.id
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +45,7 @@ async def delete_asset(
     found = await query.fetch_value(conn, select(assets.c.target_id).filter_by(**key))
     target_id = require_found(found, "asset", asset_id, _HINT)
     await locks.lock_inventory(conn, [target_id])  # Before the target's row, as in a merge.
-    for containing_id in await query.fetch_values(conn, _TARGETS, workspace_id, asset_id):
+    for containing_id in await list_asset_targets(conn, workspace_id, asset_id):
         await lock_idle_target(conn, workspace_id, containing_id)
     images = select(screenshots.c.object_key).join_from(screenshots, asset_services)
     keys = await query.fetch_values(

@@ -27,7 +27,13 @@ from runlane.registry.inventory.observations import (
     read_ahead,
 )
 from runlane.registry.inventory.planner_statistics import of_asset_sql
-from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
+from runlane.registry.inventory.subjects import (
+    ServiceIds,
+    filter_own_records,
+    find_rescans,
+    find_services,
+    pin_assets,
+)
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.inventory.upserts import (
     array_literal,
@@ -103,19 +109,15 @@ RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS 
           old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 """
 
-# Only open findings resolve automatically. Accepted and false positive ones keep their status.
 # A job without a port covers the UDP ports of its checks.
 # OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
-_CLOSE: Final = f"""
-WITH missing AS (
-  SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
-    (array_agg(job.run_id ORDER BY job.observed_at DESC))[1] AS run_id
+_MISSED: Final = f"""
   FROM json_to_recordset($1::text::json) AS job (
     workspace_id uuid, asset_id uuid, run_id uuid, tool_id text, observed_at timestamptz, port int, path text,
     checks text[], profile_key bytea, inconclusive text[], inconclusive_checks text[], tags text[])
   CROSS JOIN LATERAL (
     SELECT * FROM vulnerabilities v
-    WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")} AND v.{IS_OPEN}
+    WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")}
     OFFSET 0) v
   WHERE v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
     AND v.check_id <> ALL (job.inconclusive_checks)
@@ -123,6 +125,25 @@ WITH missing AS (
          OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks)
             AND (v.port IS NOT DISTINCT FROM job.port OR job.port IS NULL AND v.protocol = 'udp')
             AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)
+"""
+
+# This is the evidence for a retest's result, also of a finding that is accepted or was resolved by hand.
+_RECORD_PASSED: Final = f"""
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
+                              observed_at)
+SELECT DISTINCT ON (job.run_id)
+  v.workspace_id, job.run_id, v.id, v.asset_id, 'finding', false, jsonb_build_object('is_rechecked', true),
+  job.observed_at
+{_MISSED} AND v.id = (SELECT rescan_of FROM job_histories WHERE id = job.run_id)
+ON CONFLICT (run_id, entry_id) DO UPDATE SET attributes = run_observations.attributes || excluded.attributes
+"""
+
+# Only open findings resolve automatically. Accepted and false positive ones keep their status.
+_CLOSE: Final = f"""
+WITH missing AS (
+  SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
+    (array_agg(job.run_id ORDER BY job.observed_at DESC))[1] AS run_id
+  {_MISSED} AND v.{IS_OPEN}
   GROUP BY v.id
 ), counted AS (
   UPDATE vulnerabilities v
@@ -239,6 +260,10 @@ async def _close(
         for job in jobs
         if can_prove_absence(job) and (coverage := coverages.get(job.job_id))
     ]
+    rescans = await find_rescans(conn, jobs)
+    if repeated := [scan for scan in scans if scan["run_id"] in rescans]:
+        await conn.execute(_RECORD_PASSED, to_json(repeated))
+        scans += repeated * (MISSES_TO_CLOSE - 1)
     for row in await conn.fetch(_CLOSE, to_json(scans), MISSES_TO_CLOSE) if scans else ():
         tracker.events.append(events.vulnerability_resolved(to_row(row, events.FindingChange), row["run_id"]))
 

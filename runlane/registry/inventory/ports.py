@@ -26,7 +26,12 @@ from runlane.registry.inventory.observations import (
     read_ahead,
 )
 from runlane.registry.inventory.planner_statistics import of_asset_sql
-from runlane.registry.inventory.subjects import fetch_job_addresses, fetch_sharing_assets, pin_assets
+from runlane.registry.inventory.subjects import (
+    fetch_job_addresses,
+    fetch_sharing_assets,
+    find_rescans,
+    pin_assets,
+)
 from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
     array_literal,
@@ -334,8 +339,10 @@ async def _close(
     conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[_ScanKey, _ScannedHost], tracker: MergeTracker
 ) -> None:
     rows: list[tuple[object, ...]] = []
+    rescans = await find_rescans(conn, jobs)
     for job in jobs:
         host = hosts.get(_scan_key(job))
+        misses = MISSES_TO_CLOSE if job.run_id in rescans and job.reason is None else 1
         for coverage in _get_coverage(job):
             if host is not None and all(map(host.accepts, coverage.addresses)):
                 where = (
@@ -344,7 +351,7 @@ async def _close(
                     coverage.protocol,
                 )
                 ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
-                rows.append((job.workspace_id, host.asset_id, *where, *ranges, job.observed_at))
+                rows += [(job.workspace_id, host.asset_id, *where, *ranges, job.observed_at)] * misses
     if rows:
         ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
         services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)

@@ -60,6 +60,8 @@ JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, id)
 WHERE s.protocol = 'tcp'
 """
 
+_RESCANS: Final = "SELECT id FROM job_histories WHERE id = ANY ($1::uuid[]) AND rescan_of IS NOT NULL"
+
 ServiceIds: TypeAlias = Mapping[tuple[UUID, int], UUID]
 """Service IDs by asset ID and TCP port."""
 
@@ -154,6 +156,14 @@ async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dic
     """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}
+
+
+async def find_rescans(conn: Connection, jobs: Sequence[MergeJob]) -> set[UUID]:
+    """Return the IDs of the jobs' runs that are rescans or retests.
+
+    Somebody is waiting to learn whether a fix worked, so one miss in such a run counts as `MISSES_TO_CLOSE`.
+    """
+    return {row["id"] for row in await conn.fetch(_RESCANS, list({job.run_id for job in jobs}))}
 
 
 def filter_own_records(

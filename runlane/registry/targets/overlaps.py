@@ -9,6 +9,10 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
 
+_TARGETS: Final = f"""
+SELECT t.id FROM assets a, {containing_sql("a")} t WHERE a.workspace_id = $1 AND a.id = $2 ORDER BY t.id
+"""
+
 _HAND_OVER: Final = f"""
 UPDATE assets SET target_id = heir.id
 FROM targets t, {contained_sql("t")} a,
@@ -33,6 +37,11 @@ ORDER BY 1, 2
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
 """
+
+
+async def list_asset_targets(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[UUID]:
+    """Return the sorted IDs of the targets that contain an asset."""
+    return await query.fetch_values(conn, _TARGETS, workspace_id, asset_id)
 
 
 async def lock_for_addition(conn: Connection, workspace_id: UUID) -> None:

@@ -56,6 +56,8 @@ ADMIN_SCOPES = {
     "platform": "platform:admin",
 }
 PATH_SCOPES = {
+    "POST /v1/assets/{asset_id}/rescan": "runs:write",
+    "POST /v1/findings/{finding_id}/retest": "runs:write",
     "/v1/jobs/{job_id}/remerge": "runs:write",
     "/v1/jobs/{job_id}/rerun": "runs:write",
     "/v1/notifications/read": "notifications:read",
@@ -107,7 +109,7 @@ NOT_A_DOCUMENT = {
 
 def expected_scope(method: str, path: str) -> str:
     resource = path.split("/")[2]
-    if scope := PATH_SCOPES.get(path) or ADMIN_SCOPES.get(resource):
+    if scope := PATH_SCOPES.get(f"{method} {path}") or PATH_SCOPES.get(path) or ADMIN_SCOPES.get(resource):
         return scope
     (family,) = (family for family, resources in SCOPE_FAMILIES.items() if resource in resources.split())
     if method == "GET":

@@ -140,6 +140,8 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/runs/{run_id}/steps/{step_id}/cancel", None),
     ("POST /v1/runs/{run_id}/cancel", None),
     ("POST /v1/runs/{run_id}/rerun", None),
+    ("POST /v1/assets/{asset_id}/rescan", None),
+    ("POST /v1/findings/{finding_id}/retest", None),
     *((f"POST /v1/workers/{{worker_id}}/{act}", None) for act in WORKER_ACTS),
     ("DELETE /v1/workers/{worker_id}", None),
     ("POST /v1/work-items/{item_id}/retry", None),

@@ -49,6 +49,8 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/runs/{open_run_id}/resume", {}, "Release check ◐ Running"),
     ("/jobs/{pending_job_id}/cancel", {}, "– Cancelled"),
     ("/runs/{open_run_id}/cancel", {"reason": "Wrong target"}, "Release check – Cancelled"),
+    ("/inventory/assets/{asset_id}/rescan", {}, "Rescanning this host"),
+    ("/findings/{finding_id}/retest", {}, "Retesting."),
     ("/jobs/{job_id}/rerun", {}, "Rerun of"),
     ("/runs/{run_id}/rerun", {"from_step": "http"}, "Rerun of"),
     ("/schedules/new", {"name": "Blue", "tags": "blue"}, "Tags blue"),

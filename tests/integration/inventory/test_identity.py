@@ -142,7 +142,7 @@ async def test_triage_survives_any_order_of_scans_imports_and_deletions(
             for row in await workspace.items("findings", status="open"):
                 if row["host"] in triaged:
                     await workspace.post(
-                        f"findings/{row['id']}/status", status="false_positive", reason="Decoy"
+                        f"findings/{row['id']}/triage", status="false_positive", reason="Decoy"
                     )
                     expected[row["host"]] = "false_positive"
 

@@ -10,10 +10,12 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from runlane.cli import app
+from runlane.cli.aliases import normalize
 from runlane.cli.client import ClientProfile, Json, get_field, load_profile, read_profile, write_profile
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
 from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
+from runlane.cli.output import Column, print_rows
 from runlane.core.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
 from tests.support.cli import run_cli
 from tests.support.paths import ROOT
@@ -216,3 +218,34 @@ def test_example_parses(example: str, tmp_path: Path, monkeypatch: pytest.Monkey
 def test_malformed_response_names_the_field(response: Json) -> None:
     with pytest.raises(CommandError, match="invalid 'items'"):
         get_field(response, "items", list[Json])
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("target add a.test", "target create a.test"),
+        ("targets rm a.test", "target delete a.test"),
+        ("hosts --port=80,443", "asset list --port 80 --port 443"),
+        ("vulns ls --severity high,critical", "finding list --severity high --severity critical"),
+        ("run new -t a.test,b.test --set a.ports=1,2", "run start -t a.test -t b.test --set a.ports=1,2"),
+        ("run status", "run show"),
+        ("job logs", "job tail"),
+        ("retest 12345678", "finding retest 12345678"),
+        ("help users add", "member invite --help"),
+        *((same, same) for same in ("group add a b", "group remove a b", "lanes", "run list --status")),
+    ],
+)
+def test_obvious_forms_are_accepted(typed: str, meant: str) -> None:
+    assert normalize(CLI, typed.split()) == meant.split()
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_ids_are_short_only_on_a_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    full = "01a22b9e-c457-7bd8-b8fa-c14ea718b892"
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+
+    print_rows([{"id": full}], [Column("ID", "id")])
+
+    assert capsys.readouterr().out.split()[-1] == ("a718b892" if is_terminal else full)

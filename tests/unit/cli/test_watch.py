@@ -119,3 +119,14 @@ def test_steps_with_the_same_unscanned_hosts_are_listed_once() -> None:
         "  Reason (step urls, 1 job)",
         "    b.test",
     ]
+
+
+def test_piped_progress_omits_steps_without_jobs(capsys: pytest.CaptureFixture[str]) -> None:
+    states = [
+        _state(status) | {"steps": [{"step_id": "ports", "status": status, "jobs": {}}]}
+        for status in ("waiting", "running", "completed")
+    ]
+    with ScriptedApi(*states) as client:
+        watch_run(client, "x", timeout_s=30, is_json=False)
+
+    assert "ports" not in capsys.readouterr().err

@@ -1,0 +1,77 @@
+"""The Rescan and Retest actions, and the page sections that show their outcomes."""
+
+from typing import Final
+from uuid import UUID
+
+from api.console.components import Block, Column, Lines, Link, Notice, Severity, Status, Table, Tone
+from api.console.forms import Done, Form
+from api.console.routing import Context, action
+from runlane.registry.lifecycle.states import RUNS
+from runlane.registry.runs import rescans
+from runlane.registry.runs.rescans import RetestResult
+from runlane.registry.runs.start import StartRun
+from runlane.workspaces.api_keys import Scope
+
+_MAX_CHANGES: Final = 10
+_RESULTS: Final[dict[RetestResult, tuple[str, Tone]]] = {
+    RetestResult.RUNNING: ("Retesting", "busy"),
+    RetestResult.PRESENT: ("Still present", "bad"),
+    RetestResult.FIXED: ("Fixed", "good"),
+    RetestResult.NOT_CHECKED: ("Could not be checked", "warn"),
+}
+_CHANGE_COLUMNS: Final = (
+    Column("Change", lambda row: Status(row.change), "s"),
+    Column("Severity", lambda row: row.severity and Severity(row.severity), "s"),
+    Column("What", lambda row: Link(row.name, f"/findings/{row.id}") if row.kind == "finding" else row.name),
+    Column("Location", "location"),
+    Column("Detail", "detail"),
+)
+
+
+@action("/inventory/assets/{asset_id:uuid}/rescan", Scope.RUNS_WRITE, "Rescan", "primary")
+async def rescan_asset(context: Context, asset_id: UUID) -> Form:
+    run = await rescans.plan_rescan(context.access.conn, context.access.workspace_id, asset_id)
+    return _confirm(context, run, Done("Rescan started.", f"/inventory/assets/{asset_id}"))
+
+
+@action("/findings/{finding_id:uuid}/retest", Scope.RUNS_WRITE, "Retest")
+async def retest_finding(context: Context, finding_id: UUID) -> Form:
+    run = await rescans.plan_retest(context.access.conn, context.access.workspace_id, finding_id)
+    return _confirm(context, run, Done("Retest started.", f"/findings/{finding_id}"))
+
+
+def _confirm(context: Context, run: StartRun, done: Done) -> Form:
+    async def submit(_: object) -> Done:
+        await rescans.start_once(context.access.conn, run, context.access.principal.name)
+        return done
+
+    return Form(
+        f"{run.name}, with the options of its last scan. No other host is scanned.", submit, fields=()
+    )
+
+
+async def rescan_outcome(context: Context, asset_id: UUID) -> list[Block]:
+    rescan = await rescans.get_rescan(context.access.conn, context.access.workspace_id, asset_id)
+    if rescan is None:
+        return []
+    run = Link("Latest run", f"/runs/{rescan.run_id}")
+    if rescan.status not in RUNS.terminal:
+        return [Notice(Lines("Rescanning this host.", [run, rescan.created_at]), "busy")]
+    count = len(rescan.changes)
+    text = f"The rescan found {count or 'no'} change{'' if count == 1 else 's'}."
+    if rescan.problems:
+        text = " ".join(["The rescan is incomplete.", *rescan.problems])
+    more = Link("All changes", f"{run.path}/changes")
+    return [
+        Notice(Lines(text, [run, rescan.created_at]), "warn" if rescan.problems else "idle"),
+        Table(rescan.changes[:_MAX_CHANGES], _CHANGE_COLUMNS, title="Changes in the last rescan", more=more),
+    ]
+
+
+async def retest_outcome(context: Context, finding_id: UUID) -> list[Block]:
+    retest = await rescans.get_retest(context.access.conn, context.access.workspace_id, finding_id)
+    if retest is None:
+        return []
+    label, tone = _RESULTS[retest.result]
+    run = Link("Latest run", f"/runs/{retest.run_id}")
+    return [Notice(Lines(f"{label}. {retest.detail}", [run, retest.created_at]), tone)]

@@ -1,0 +1,1 @@
+"""Rescans of assets and retests of findings."""

@@ -1,0 +1,66 @@
+"""Other spellings that the CLI accepts: synonyms of commands, plurals, and comma lists."""
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Final
+
+from typer.core import TyperGroup
+
+if TYPE_CHECKING:
+    from typer._click import Command
+
+_SYNONYMS: Final = {
+    "add new create set save": ("create", "add", "save", "set", "invite", "start"),
+    "ls list": ("list", "status"),
+    "get view describe info status": ("show",),
+    "rm del remove delete": ("delete", "remove", "revoke"),
+    "edit": ("update",),
+    "stop": ("cancel", "down"),
+    "retry": ("rerun", "redrive"),
+    "log": ("tail",),
+    "host": ("asset",),
+    "port": ("service",),
+    "vuln vulnerability vulnerabilities": ("finding",),
+    "user": ("member",),
+    "dead-letter": ("dlq",),
+    "rescan": ("asset rescan",),
+    "retest": ("finding retest",),
+}
+"""Words that are not a command of a group stand for the first of these that is."""
+
+_COMMA_OPTIONS: Final = frozenset(
+    {"--allow", "--cidr", "--disallow", "--event", "--port", "--scope", "--severity", "--status", "--tag"}
+    | {"--target", "--type", "--verdict"}
+)
+"""Repeatable options whose values never contain a comma."""
+
+
+def normalize(root: "Command", args: list[str]) -> list[str]:
+    """Rewrite a command line in its documented form, such as `hosts --port 80,443` to `asset list …`."""
+    if args[:1] in (["help"], ["version"]):
+        args = [*args[1:], f"--{args[0]}"]
+    command, path, rest = root, [], list(args)
+    while isinstance(command, TyperGroup) and rest and (words := _find(rest[0], command.commands)):
+        typed, command = rest[0], command.commands[words[0]]
+        path.append(words[0])
+        rest[:1] = words[1:]
+        has_no_verb = not rest or (rest[0].startswith("-") and rest[0] != "--help")
+        if typed.endswith("s") and has_no_verb and "list" in getattr(command, "commands", ()):
+            rest.insert(0, "list")
+    return [*path, *_split_lists(command, iter(rest))]
+
+
+def _find(word: str, commands: Collection[str]) -> list[str]:
+    forms = [word, word.removesuffix("s")]
+    synonyms = [name for words, names in _SYNONYMS.items() if {*forms} & {*words.split()} for name in names]
+    return next((name.split() for name in forms + synonyms if name.partition(" ")[0] in commands), [])
+
+
+def _split_lists(command: "Command", args: Iterator[str]) -> Iterator[str]:
+    flags = {flag for p in command.params if p.multiple and _COMMA_OPTIONS & {*p.opts} for flag in p.opts}
+    for arg in args:
+        flag, equals, inline = arg.partition("=")
+        if flag in flags and (values := inline if equals else next(args, None)) is not None:
+            for value in values.split(","):
+                yield from (flag, value.strip())
+        else:
+            yield arg

@@ -1,0 +1,69 @@
+"""The `runlane login` and `runlane status` commands."""
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import (
+    PROFILE_FILE,
+    ApiClient,
+    ClientProfile,
+    console_url,
+    get_field,
+    open_client,
+    read_profile,
+    state_dir,
+    write_profile,
+)
+from runlane.cli.commands.keys import sign_in
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag
+from runlane.cli.output import note, print_resource
+from runlane.core.names import CONSOLE_PATH
+
+
+def login(url: Annotated[str | None, typer.Argument(help="The address of the installation.")] = None) -> None:
+    """Connect the CLI to an installation.
+
+    The API key is read from a prompt or standard input. Without a URL, this is the same as `sign-in`.
+    """
+    if url is None:
+        sign_in()
+        return
+    if not url.startswith(("https://", "http://")):
+        raise CommandError(f"{url!r} is not a URL. Start it with https://.", ExitCode.USAGE)
+    path = Path(os.environ.get("RUNLANE_PROFILE") or state_dir() / PROFILE_FILE)
+    if (existing := read_profile(path)) and existing.enrollment_key:
+        message = f"{path} belongs to the local installation. Set RUNLANE_PROFILE to another file."
+        raise CommandError(message, ExitCode.REFUSED)
+    key = typer.prompt("API key", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline()
+    if not key.strip():
+        raise CommandError("No API key was entered. Create one in the console.", ExitCode.USAGE)
+    profile = ClientProfile(url.rstrip("/").removesuffix(CONSOLE_PATH), key.strip())
+    with ApiClient(profile) as client:
+        try:
+            client.get("/v1/targets", {"limit": 1})
+        except CommandError as error:
+            if error.cause.code != "key.scope":
+                raise
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_profile(path, profile)
+    note(f"Connected to {profile.api_url}. The key is stored in {path}.")
+
+
+def status(as_json: JsonFlag = False) -> None:
+    """Show the open runs and open findings."""
+    with open_client() as client:
+        found = client.get("/v1/workspace/summary") | {"console_url": console_url("/")}
+    counts = [f"{n} {name}" for name, n in get_field(found, "findings", dict[str, int]).items() if n]
+    fields = [
+        ("CONSOLE", found["console_url"]),
+        *((name.upper(), found[name]) for name in ("targets", "assets", "services")),
+        ("OPEN RUNS", found["runs_open"]),
+        ("LAST SCAN", found["scanned_at"] or "never"),
+        ("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"),
+    ]
+    print_resource(found, fields, as_json=as_json)

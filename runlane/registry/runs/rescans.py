@@ -1,0 +1,267 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Rescans of one asset and retests of one finding.
+
+Both are ordinary runs that are limited to one host. They take their tool options, exclusions and rate limit
+from the latest scan that saw the asset or finding, so that they look at it in the same way.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Final
+from uuid import UUID
+
+from runlane.core.errors import Conflict, Invalid
+from runlane.core.names import IMPORT_KIND
+from runlane.db import locks, query
+from runlane.db.connection import Connection, Record
+from runlane.db.containment import containing_sql
+from runlane.db.crud import require_found
+from runlane.registry.definitions.model import BUILTIN, Definition, StepDefinition
+from runlane.registry.definitions.service import read_definition
+from runlane.registry.inventory import history
+from runlane.registry.inventory.queries import get_finding
+from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
+from runlane.registry.runs.outcome import get_run_outcome
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.tools import TOOLS, Category, FanOut
+from runlane.tools.addresses import parse_address
+from runlane.tools.exclusions import Exclusion, ExclusionKind
+from runlane.tools.portlists import format_ports, parse_ports
+
+_DEFAULT: Final = BUILTIN["domain_discovery"]
+_MAX_NAME_LENGTH: Final = 200
+
+
+class RetestResult(StrEnum):
+    RUNNING = "running"
+    PRESENT = "present"
+    FIXED = "fixed"
+    NOT_CHECKED = "not_checked"
+
+
+@dataclass(frozen=True, slots=True)
+class _LatestRun:
+    run_id: UUID
+    status: RunStatus
+    created_at: datetime
+    closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class Rescan:
+    run_id: UUID
+    status: RunStatus
+    created_at: datetime
+    changes: list[history.Change]
+    problems: list[str]
+    """Sentences about what the finished run could not check."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retest:
+    run_id: UUID
+    created_at: datetime
+    result: RetestResult
+    detail: str
+
+
+_ASSET: Final = f"""
+SELECT a.workspace_id, a.value, t.id AS target_id, ARRAY(
+  SELECT port FROM asset_services
+  WHERE workspace_id = $1 AND asset_id = $2 AND protocol = 'tcp' AND closed_at IS NULL) AS ports
+FROM assets a, {containing_sql("a")} t
+WHERE a.workspace_id = $1 AND a.id = $2
+ORDER BY t.path DESC LIMIT 1
+"""
+
+# A retest's steps are too few to copy. `$3` is the category or ID of the tool that the scan must have used.
+_EARLIER_SCAN: Final = f"""
+SELECT h.definition, h.exclusions, h.rate_per_s FROM run_observations o
+JOIN job_histories h ON h.id = o.run_id AND h.kind <> '{IMPORT_KIND}'
+WHERE o.workspace_id = $1 AND o.entry_id = $2 AND o.is_present
+  AND coalesce(h.rescan_of, o.asset_id) = o.asset_id
+  AND EXISTS (SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
+              WHERE s.run_id = h.id AND $3 IN (t.id, t.category))
+ORDER BY o.observed_at DESC LIMIT 1
+"""
+
+_LATEST_RUN: Final = """
+SELECT id AS run_id, status, created_at, closed_at FROM job_histories
+WHERE workspace_id = $1 AND rescan_of = $2 ORDER BY id DESC LIMIT 1
+"""
+
+_EVIDENCE: Final = f"""
+SELECT own.is_present, own.attributes ? 'is_rechecked' AS has_passed, service.is_present AS is_port_open,
+  s.closed_at IS NOT NULL AND (
+    SELECT bool_and(j.status = '{JobStatus.COMPLETED}' AND j.reason IS NULL) FROM jobs j
+    WHERE j.run_id = $3 AND j.category = '{Category.PORTS_SCANNER}') AS is_port_closed
+FROM vulnerabilities v
+LEFT JOIN asset_services s USING (workspace_id, asset_id, port, protocol)
+LEFT JOIN run_observations own ON own.run_id = $3 AND own.entry_id = v.id
+LEFT JOIN run_observations service ON service.run_id = $3 AND service.entry_id = s.id
+WHERE v.workspace_id = $1 AND v.id = $2
+"""
+
+_VERSION: Final = """
+SELECT max(p.version) FROM service_coverage, jsonb_to_recordset(products) AS p (product text, version text)
+WHERE workspace_id = $1 AND service_id = $2 AND p.product = $3
+"""
+
+
+async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> StartRun:
+    """Build a run that repeats an asset's latest scan, or else the default one, for that host alone.
+
+    It also covers the ports that are known to be open. Raises `asset.not_found`.
+    """
+    asset = await _get_asset(conn, workspace_id, asset_id)
+    earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, asset_id, Category.PORTS_SCANNER)
+    run = await _copy_scan(conn, asset, earlier)
+    definition = run.definition
+    kept = [step for step in definition.steps if _can_scan_alone(step, asset["value"])]
+    steps = []
+    for step in kept:
+        needs, config = step.needs, dict(step.config)
+        if not set(needs) <= {each.step_id for each in kept}:
+            needs = tuple(e.step_id for e in kept if step.step_id in definition.dependents(e.step_id))
+        if step.tool_id == "portprobe":
+            config["ports"] = format_ports(sorted({*parse_ports(config.get("ports")), *asset["ports"]}))
+        steps.append(replace(step, needs=needs, config=config))
+    name = f"Rescan of {asset['value']}"
+    return replace(run, definition=Definition("rescan", tuple(steps)), name=name, rescan_of=asset_id)
+
+
+async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> StartRun:
+    """Build a run that resolves a finding's host, probes its port and repeats its check.
+
+    Raises:
+        NotFound: `finding.not_found`.
+        Conflict: `finding.not_retestable`, the options of the connector that reported it are no longer known.
+    """
+    finding = await get_finding(conn, workspace_id, finding_id)
+    asset = await _get_asset(conn, workspace_id, finding.asset_id)
+    # An exposure has no tool: it follows from the service's version.
+    tool_id = {None: "nmapprobe", "nmap": "nmapcheck"}.get(finding.tool_id, str(finding.tool_id))
+    earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
+        _EARLIER_SCAN, workspace_id, finding.asset_id, Category.PORTS_SCANNER
+    )
+    run = await _copy_scan(conn, asset, earlier)
+    dns = {"resolver": s.config["resolver"] for s in run.definition.steps if "resolver" in s.config}  # noqa: B035
+    known = {step.tool_id: replace(step, config=dns) for step in _DEFAULT.steps}
+    known |= {step.tool_id: step for step in run.definition.steps}
+    if tool_id not in known or not _can_scan_alone(known[tool_id], finding.host):
+        detail = f"The tool that reported '{finding.check_id}' cannot repeat it alone. Scan the target again."
+        raise Conflict(detail, code="finding.not_retestable")
+
+    port = finding.port if finding.protocol == "tcp" and tool_id != "dnscheck" else None
+    is_needed = {
+        # An imported name may be unknown to our resolver, which must not count as its removal.
+        "dnsprobe": earlier and parse_address(finding.host) is None,
+        "portprobe": port,
+        "webprobe": port and (finding.url or finding.tool_id in (None, "nuclei")),
+        tool_id: True,
+    }
+    steps: list[StepDefinition] = []
+    for step in (known[tool] for tool, needed in is_needed.items() if needed):
+        config = {**step.config, "ports": str(port)} if step.tool_id == "portprobe" else step.config
+        needs = tuple(each.step_id for each in steps[-1:])
+        steps.append(replace(step, step_id=step.tool_name, needs=needs, config=config))
+    definition = Definition("retest", tuple(steps))
+    with suppress(Invalid):  # A tool without this option runs all of its checks.
+        definition = definition.with_config({tool_id: {"only": [finding.check_id]}})
+    name = f"Retest of {finding.check_id} on {finding.host}"
+    return replace(run, definition=definition, name=name, port=port, rescan_of=finding_id)
+
+
+async def start_once(conn: Connection, run: StartRun, created_by: str) -> tuple[UUID, RunStatus]:
+    """Start a planned rescan or retest unless one is unfinished. Raises the errors of `start_run`."""
+    await locks.lock(conn, f"rescan/{run.rescan_of}")
+    latest = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, run.workspace_id, run.rescan_of)
+    if latest and latest.closed_at is None:
+        return latest.run_id, latest.status
+    started = await start_run(conn, replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=created_by))
+    return started.run_id, RunStatus.ACCEPTED
+
+
+async def get_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Rescan | None:
+    """Return the outcome of an asset's latest rescan, if any. Raises `asset.not_found`."""
+    await _get_asset(conn, workspace_id, asset_id)
+    run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, asset_id)
+    if run is None:
+        return None
+    problems = await _list_problems(conn, workspace_id, run.run_id) if run.closed_at else []
+    if run.closed_at and (count := await history.count_unchecked_findings(conn, workspace_id, run.run_id)):
+        problems.append(f"Open findings that were not checked again: {count}.")
+    diff = await history.diff_run(conn, workspace_id, run.run_id)
+    return Rescan(run.run_id, run.status, run.created_at, diff.changes, problems)
+
+
+async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> Retest | None:
+    """Return the outcome of a finding's latest retest, if any. Raises `finding.not_found`.
+
+    The result is `fixed` only if that run has evidence of it, whatever the finding's status.
+    """
+    finding = await get_finding(conn, workspace_id, finding_id)
+    run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
+    if run is None:
+        return None
+    [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)
+    problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.verdict)
+    version = None
+    if finding.verdict and evidence["is_port_open"] and not problems:
+        version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product)
+        problems = [f"The service does not reveal a version of {finding.product}."]
+    if run.closed_at is None:
+        result, detail = RetestResult.RUNNING, "The retest has not finished."
+    elif version:
+        is_affected = finding.last_seen > run.created_at and finding.verdict != "fixed"
+        result = RetestResult.PRESENT if is_affected else RetestResult.FIXED
+        detail = f"The service reports {finding.product} {version}."
+    elif evidence["is_present"]:
+        result, detail = RetestResult.PRESENT, "The check found it again."
+    elif finding.tool_id and finding.last_seen > run.created_at:
+        result, detail = RetestResult.PRESENT, "Another scan has found it since."
+    elif evidence["has_passed"]:
+        result, detail = RetestResult.FIXED, "The check ran and no longer finds it."
+    elif evidence["is_port_closed"] and not evidence["is_port_open"]:
+        result, detail = RetestResult.FIXED, f"Port {finding.port} is closed."
+    else:
+        result, detail = RetestResult.NOT_CHECKED, " ".join(problems) or "No job could repeat the check."
+    return Retest(run.run_id, run.created_at, result, detail)
+
+
+async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Record:
+    row = await conn.fetchrow(_ASSET, workspace_id, asset_id)
+    return require_found(row, "asset", asset_id, "List assets with `runlane asset list`.")
+
+
+async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:
+    workspace_id, host = asset["workspace_id"], asset["value"]
+    run = StartRun(
+        workspace_id, _DEFAULT, [asset["target_id"]], host, Priority.HIGH, is_exact=True, host=host
+    )
+    if earlier is None:
+        return run
+    return replace(
+        run,
+        definition=await read_definition(conn, workspace_id, earlier["definition"]),
+        exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in earlier["exclusions"]],
+        rate_per_s=earlier["rate_per_s"],
+    )
+
+
+def _can_scan_alone(step: StepDefinition, host: str) -> bool:
+    """Return whether a step has anything to do for one host, as opposed to a whole target."""
+    if step.tool_id == "dnsprobe":
+        return parse_address(host) is None
+    return (step.connector.manifest if step.connector else TOOLS[step.tool_id]).fans_out != FanOut.TARGETS
+
+
+async def _list_problems(
+    conn: Connection, workspace_id: UUID, run_id: UUID, *, with_programs: bool = False
+) -> list[str]:
+    outcome = await get_run_outcome(conn, workspace_id, run_id)
+    problems = [outcome.warning, *(f"{gap.description}." for gap in outcome.gaps)]
+    problems += [f"No worker has {each.name}." for each in outcome.programs if each.remedy and with_programs]
+    return list(dict.fromkeys(filter(None, problems)))

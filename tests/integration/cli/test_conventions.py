@@ -1,0 +1,89 @@
+"""Short IDs, comma lists, completion and the other conventions that all commands share."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from io import StringIO
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from runlane.cli.errors import ExitCode
+from tests.support.api_harness import ApiHarness, Caller, served
+from tests.support.api_resources import create_resources
+from tests.support.cli import Terminal, run_cli
+
+pytestmark = pytest.mark.integration
+
+BY_ID = (
+    "finding triage accepted {finding_id} --reason Known", "finding show {finding_id}",
+    "asset show {asset_id}", "service show {service_id}", "target show {target_id}", "run show {run_id}",
+    "job show {job_id}", "schedule show {schedule_id}", "work show {item_id}", "worker show {worker_id}",
+    "dlq show {letter_id}", "operation show {operation_id}", "integration delivery {delivery_id}",
+    "definition show {definition_id}", "blackout rm {window_id}", "exclusion rm {exclusion_id}",
+    "notification unmute {mute_id}", "notification rule rm {rule_id}", "session end {session_id}",
+    "member rm {member_id}", "key revoke {key_id}",
+)  # fmt: skip
+
+
+@pytest.fixture
+async def terminal(api: ApiHarness, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
+    async with served(api.app) as url:
+        yield Terminal(url, caller.key, tmp_path, api.settings)
+
+
+async def test_short_ids_are_accepted(api: ApiHarness, caller: Caller, terminal: Terminal) -> None:
+    ids = await create_resources(api, caller)
+    ids["key_id"] = await api.pool.fetchval("SELECT id::text FROM api_keys")
+    for command in BY_ID:
+        result = await terminal.run(*command.format_map({name: ids[name][-8:] for name in ids}).split())
+        assert result.code == ExitCode.OK, (command, result.err)
+
+
+async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> None:
+    assert (await terminal.run("finding", "list", "--severity", "high,critical")).code == ExitCode.OK
+    result = await terminal.run("finding", "list", "--severity", "severe")
+    assert "error: Invalid --severity 'severe': Use 'info'," in result.err
+
+
+async def test_definition_can_be_edited_and_saved_as_shown(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("VISUAL", "sed -i s/builtin_only/mine/")
+    first = (await terminal.run("definition", "edit", "builtin_only", "--json")).json
+    for version, options in enumerate(([], ["--json"]), 2):
+        (terminal.cwd / "shown").write_text((await terminal.run("definition", "show", "mine", *options)).out)
+        saved = (await terminal.run("definition", "save", "shown", "--json")).json
+        assert (saved["version"], saved["body"]) == (version, first["body"])
+
+    monkeypatch.setenv("VISUAL", "sed -i s/dnsprobe/typo/")
+    monkeypatch.setattr("tempfile.tempdir", str(terminal.cwd))
+    refused = await terminal.run("definition", "edit", "mine")
+    [kept] = terminal.cwd.glob("*.yaml")
+    assert (refused.code, str(kept) in refused.err) == (ExitCode.REFUSED, True)
+
+
+async def test_login_stores_only_a_key_that_works(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for key, code in (("rl_wrong", ExitCode.UNAUTHENTICATED), (terminal.key, ExitCode.OK)):
+        monkeypatch.setattr("runlane.cli.commands.connection.sys", SimpleNamespace(stdin=StringIO(key)))
+        assert (await terminal.run("login", f"{terminal.url}/console/")).code == code
+        assert (terminal.cwd / ".runlane").exists() == (code == ExitCode.OK)
+
+    assert f"{terminal.url}/console/" in (await asyncio.to_thread(run_cli, "status", cwd=terminal.cwd)).out
+
+
+async def test_started_run_links_to_the_console(terminal: Terminal) -> None:
+    await terminal.run("target", "add", "lab.test")
+    started = await terminal.run("run", "start", "lab.test")
+    assert f"{terminal.url}/console/runs/{started.out}" in started.err
+
+
+async def test_target_names_are_completed(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    await terminal.run("target", "add", "lab.test", "other.test")
+    monkeypatch.setattr("__main__.__package__", None)  # Typer derives the variable's name from the program's.
+    monkeypatch.setenv("_RUNLANE_COMPLETE", "complete_bash")
+    monkeypatch.setenv("COMP_WORDS", "runlane run start --target la")
+    monkeypatch.setenv("COMP_CWORD", "4")
+    assert (await terminal.run()).out == "lab.test\n"
