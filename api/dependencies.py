@@ -215,7 +215,9 @@ class PageQuery(BaseModel):
     limit: int = Field(50, ge=1, le=MAX_LIMIT, description="Maximum number of items per page.")
     after: str | None = Field(None, max_length=2000, description="The previous page's `next` cursor.")
     sort: str | None = Field(None, max_length=50, description="Sort order; prefix `-` for descending.")
-    id_suffix: str | None = Field(None, pattern=r"^[0-9a-f-]{1,36}$", description="The end of an item's ID.")
+    id_suffix: str | None = Field(
+        default=None, pattern=r"^[0-9a-f-]{1,36}$", description="The end of an item's ID."
+    )
 
     @property
     def page(self) -> PageRequest:

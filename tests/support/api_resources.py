@@ -146,8 +146,8 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
              WHERE workspace_id = $1 ORDER BY id LIMIT 1 RETURNING id
            )
            INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
-                                        first_seen, last_seen)
-           SELECT $1, id, 'c', 'c', 'low', sha256(n::text::bytea), now(), now()
+                                        first_seen, last_seen, tool_id)
+           SELECT $1, id, 'c', 'c', 'low', sha256(n::text::bytea), now(), now(), 'dnscheck'
            FROM asset, generate_series(1, 2) n RETURNING id, asset_id""",
         workspace_id,
     )

@@ -131,8 +131,9 @@ async def test_triage_survives_any_order_of_scans_imports_and_deletions(
             if action == "scan":
                 assert sum(await asyncio.gather(*map(workspace.scan, values))) == len(found.keys() - expected)
             elif action == "import":
-                files = (json_lines(*(nuclei_result(f"http://{h}/") for h in CONTENTS[v])) for v in values)
-                await asyncio.gather(*map(Importer(api, caller).run, files))
+                results = (nuclei_result(f"http://{host}/") for host in CONTENTS[values[0]])
+                upload = Importer(api, caller).run(json_lines(*results))  # A workspace has one upload slot.
+                await asyncio.gather(upload, *map(workspace.scan, values[1:]))
             else:
                 paths, found = [f"/v1/targets/{workspace.targets.pop(value)}" for value in values], {}
                 assert all(each.is_success for each in await asyncio.gather(*map(caller.http.delete, paths)))
