@@ -117,7 +117,9 @@ class Installation:
         """Start a discovery of the lab with a fresh target."""
         lab = self.lab
         await self.pool.execute(
-            "UPDATE targets SET deleted_at = clock_timestamp() WHERE value = $1 AND deleted_at IS NULL",
+            """WITH deleted AS (
+                 UPDATE targets SET deleted_at = now() WHERE value = $1 AND deleted_at IS NULL RETURNING id)
+               UPDATE assets SET deleted_at = now() WHERE target_id IN (TABLE deleted)""",
             lab.manifest.target,
         )
         return UUID(await asyncio.to_thread(start_scan, self.api, lab.manifest, lab.resolver, name=name))

@@ -96,7 +96,9 @@ async def test_project_lifecycle_is_versioned_and_emits_events(
     api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller, "shop.test")
-    await insert_assets(pool, target, "shop.test", "www.shop.test", "shop.test.evil.test", "myshop.test")
+    await insert_assets(pool, target, "shop.test", "www.shop.test")
+    for lookalike in ("shop.test.evil.test", "myshop.test"):
+        await insert_assets(pool, await api.add_target(caller, lookalike), lookalike)
     created = await create_project(caller, "shop", DOMAIN, {"kind": "domain", "value": "*.Shop.test"})
     await evaluate_all(pool)
 
