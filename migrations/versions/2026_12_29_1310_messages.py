@@ -9,6 +9,7 @@ SQL = """
 ALTER TABLE integrations DROP CONSTRAINT integrations_kind_check, ADD CONSTRAINT integrations_kind_check
   CHECK (kind IN ('webhook', 'slack', 'teams', 'discord', 'telegram', 'email', 'github', 'jira', 'linear'))
   NOT VALID;
+ALTER TABLE integrations VALIDATE CONSTRAINT integrations_kind_check;
 ALTER TABLE notifications ADD COLUMN title text NOT NULL DEFAULT '';
 """
 
