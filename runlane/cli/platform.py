@@ -238,6 +238,9 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
         env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
         env["RUNLANE_WORKER_ENROLLMENT_KEY"] = profile.enrollment_key
+        if settings.public_url:  # This host may neither reach nor trust a published installation's TLS proxy.
+            env["RUNLANE_GATEWAY_PUBLIC_ADDRESS"] = f"127.0.0.1:{settings.gateway_port}"
+            env["RUNLANE_S3_PUBLIC_URL"] = settings.s3_endpoint
     argv = python_argv("runlane.cli", *PROCESSES[name])
     drain_s = {"work": settings.work_drain_timeout_s, "scan": settings.worker_drain_timeout_s}.get(name, 0)
     # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.

@@ -313,7 +313,9 @@ def list_keys(as_json: JsonFlag = False) -> None:
 
     found = [asdict(key) for key in asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))]
     if as_json:
-        print_json({"items": found})
+        from pydantic_core import to_jsonable_python
+
+        print_json({"items": to_jsonable_python(found)})
     else:
         print_rows(found, _COLUMNS)
 

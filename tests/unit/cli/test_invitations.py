@@ -1,10 +1,12 @@
 """The settings that a scan worker takes from its invitation."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from runlane.cli.invitations import accept_invitation
+from runlane.cli.platform import _spec
 from runlane.core.errors import Invalid
 from runlane.core.invitation_tokens import InvitationToken
 from runlane.scanner.credentials import SavedCredential, save_credential
@@ -39,3 +41,12 @@ def test_failed_invitation_does_not_displace_the_enrolled_one(tmp_path: Path) ->
     assert second["RUNLANE_STATE_DIR"] != first["RUNLANE_STATE_DIR"]
     assert accept_invitation(settings) == accept_invitation(settings, TOKEN.encode()) == first
     assert accept_invitation(settings.model_copy(update={"api_url": "http://api:8300"})) == {}
+
+
+def test_local_worker_keeps_internal_addresses_when_others_are_invited() -> None:
+    public = ("RUNLANE_PUBLIC_URL", "RUNLANE_GATEWAY_PUBLIC_ADDRESS", "RUNLANE_S3_PUBLIC_URL")
+    server = dict.fromkeys(public, TOKEN.url) | {"RUNLANE_S3_ENDPOINT": "http://127.0.0.1:9000"}
+
+    env = _spec("scan", Mock(environment=lambda: server), Mock()).env
+
+    assert [env[name] for name in public[1:]] == ["127.0.0.1:7243", "http://127.0.0.1:9000"]
