@@ -201,7 +201,7 @@ class SweepActivities:
 
     async def _enqueue_scheduled(self, _cursor: str) -> SweepPartResult:
         async with self._pool.acquire() as conn, conn.transaction():
-            count = await triggers.enqueue_scheduled(conn, await conn.fetchval("SELECT now()"))
+            count = await triggers.enqueue_scheduled(conn, await conn.fetchval("SELECT clock_timestamp()"))
         return SweepPartResult(count, count)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:

@@ -90,5 +90,5 @@ async def find_other_origins(conn: Connection, worker: str) -> list[str]:
     """Return the other places from which live workers have loaded any of this worker's kinds."""
     own, other = work_kinds.c, work_kinds.alias().c
     statement = select(other.origin).where(own.worker == worker, other.name == own.name)
-    statement = statement.where(other.origin != own.origin, other.live_until > func.now())
+    statement = statement.where(other.origin != own.origin, other.live_until > query.clock_timestamp())
     return await query.fetch_values(conn, statement.distinct())
