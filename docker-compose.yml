@@ -1,58 +1,83 @@
-# Runlane and its backing servers on one machine.
+# Runlane and its backing servers on one machine. Start it with deploy/install.sh, which builds the images, creates
+# the secrets and migrates the database. See docs/operations/deployment.md.
 #
-#   deploy/make-secrets.sh && docker compose up --build --detach
-#
-# Only the API (127.0.0.1:8300) and the Temporal Web UI (127.0.0.1:8233) are published. The UI shows all
-# workspaces, so it is for operators only. Passwords are files in deploy/secrets.
-#
-# To add a scan worker once the API is up, create a key with the scope worker:join (`runlane key create`), put it
-# into deploy/secrets/runlane_worker_enrollment_key, then `docker compose --profile scan up --detach`.
-# For scan workers on other hosts, see docs/operations/remote-workers.md.
+# Put settings into .env, and changes to this file into docker-compose.override.yml.
 
-x-product: &product
-  image: runlane:${RUNLANE_TAG:-0.1.0}
-  build: .
-  init: true
+x-service: &service
+  restart: unless-stopped
+  networks: [servers]
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "5"}
+
+x-confined: &confined
+  <<: *service
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: [/tmp]
-  restart: unless-stopped
+
+# Makes Compose replace a container when a mounted configuration file or the certificate has changed.
+x-configured: &configured
+  runlane.config: ${CONFIG_CHECKSUM:-}
+
+x-nginx: &nginx
+  <<: *confined
+  image: nginx:1.28.0-alpine
+  user: nginx
+  labels: *configured
+  # A graceful stop would wait for the workers' long polls.
+  stop_signal: SIGTERM
+  sysctls:
+    net.ipv4.ip_forward: 0
+
+x-process: &process
+  <<: *confined
+  image: runlane:${RUNLANE_TAG:?Run deploy/install.sh}
+  pull_policy: never
+  init: true
   stop_grace_period: 40s
-  networks: [servers]
+  volumes: [&files "./deploy/files:/etc/runlane:ro"]
   healthcheck:
+    # Starting Python for each check would use more CPU time than the idle processes do.
     test:
       - CMD
-      - python
-      - -P
+      - bash
       - -c
-      - import urllib.request; urllib.request.urlopen("http://127.0.0.1:9464/readyz", timeout=8)
-    interval: 15s
+      - >-
+        exec 3<>"/dev/tcp/$$RUNLANE_METRICS_HOST/$$RUNLANE_METRICS_PORT"
+        && printf 'GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
+        && read -r _ status _ <&3 && tail -n 1 <&3 && [ "$$status" = 200 ]
+    interval: 5s
     timeout: 10s
-    retries: 4
-    start_period: 30s
+    retries: 6
+    start_period: 180s
 
-x-addresses: &addresses
-  RUNLANE_METRICS_PORT: "9464"
-  # Tracing is off unless an endpoint is set.
-  OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
-  OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
-  OTEL_TRACES_SAMPLER_ARG: ${OTEL_TRACES_SAMPLER_ARG:-1}
-  RUNLANE_S3_ENDPOINT: http://s3:8333
-  RUNLANE_TEMPORAL_ADDRESS: temporal:7233
-
-# The metrics port does not authenticate, so it stays on loopback in services that scan workers can reach.
-x-scraped: &scraped
-  RUNLANE_METRICS_HOST: 0.0.0.0
-
-x-model: &model
-  RUNLANE_LLM_URL: ${RUNLANE_LLM_URL:-}
-  RUNLANE_LLM_MODEL: ${RUNLANE_LLM_MODEL:-default}
+x-server-process: &server-process
+  <<: *process
+  env_file: [.env]
+  environment: &environment
+    RUNLANE_API_URL: http://api:8300
+    RUNLANE_METRICS_HOST: 0.0.0.0
+    RUNLANE_METRICS_PORT: "9464"
+    RUNLANE_S3_ENDPOINT: http://s3:8333
+    RUNLANE_STATE_DIR: /var/lib/runlane
+    RUNLANE_TEMPORAL_ADDRESS: temporal:7233
+    RUNLANE_GATEWAY_PUBLIC_ADDRESS: ${RUNLANE_GATEWAY_PUBLIC_ADDRESS:-${RUNLANE_PUBLIC_URL}}
+    RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-${RUNLANE_PUBLIC_URL}}
+  depends_on:
+    s3:
+      condition: service_healthy
+    valkey:
+      condition: service_healthy
+    temporal-namespace:
+      condition: service_completed_successfully
 
 services:
   # --- servers
 
   postgres:
+    <<: *service
     image: postgres:18.6
     # Shared with Temporal. See the connection budget in docs/operations/managed-services.md.
     command: [postgres, -c, max_connections=300]
@@ -72,8 +97,6 @@ services:
       - ./runlane/embedded/postgres-init.sql:/opt/runlane/postgres-init.sql:ro
     shm_size: 256mb
     stop_signal: SIGINT
-    restart: unless-stopped
-    networks: [servers]
     healthcheck:
       # Check over TCP, because the server listens only on a socket during initialization.
       test: [CMD, pg_isready, --host, 127.0.0.1, --username, runlane, --dbname, runlane]
@@ -83,6 +106,7 @@ services:
       start_period: 60s
 
   valkey:
+    <<: *service
     image: valkey/valkey:9.1.1-alpine
     command:
       - valkey-server
@@ -97,8 +121,6 @@ services:
       - noeviction
     secrets: [valkey.conf, redis_password]
     volumes: ["valkey-data:/data"]
-    restart: unless-stopped
-    networks: [servers]
     healthcheck:
       test: [CMD-SHELL, 'REDISCLI_AUTH="$$(cat /run/secrets/redis_password)" valkey-cli ping | grep -q PONG']
       interval: 5s
@@ -106,6 +128,7 @@ services:
       retries: 12
 
   s3:
+    <<: *service
     image: chrislusf/seaweedfs:4.47
     command:
       - server
@@ -119,8 +142,6 @@ services:
       - -s3.config=/run/secrets/s3.json
     secrets: [s3.json]
     volumes: ["s3-data:/data"]
-    restart: unless-stopped
-    networks: [servers]
     healthcheck:
       test: [CMD, wget, -q, --spider, "http://127.0.0.1:8333/healthz"]
       interval: 5s
@@ -131,33 +152,28 @@ services:
   # Forwards only the S3 port to scan workers. SeaweedFS always opens a gRPC port on the same address, and
   # that port accepts new administrator credentials without authentication.
   s3-proxy:
-    image: nginx:1.28.0-alpine
-    user: nginx
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    sysctls:
-      net.ipv4.ip_forward: 0
-    tmpfs: [/tmp]
+    <<: *nginx
     volumes: ["./deploy/s3-proxy.conf:/etc/nginx/nginx.conf:ro"]
-    restart: unless-stopped
-    networks: [servers, scan]
+    networks: [servers, scan, proxy]
+    healthcheck: {test: [CMD, nc, -z, 127.0.0.1, "8333"], interval: 5s}
 
   temporal-schema:
+    <<: *service
     image: temporalio/admin-tools:1.32.0
     entrypoint: [/bin/sh, /opt/runlane/temporal-schema.sh]
     environment:
       POSTGRES_SEEDS: postgres
     secrets: [temporal_password]
     volumes: ["./deploy/temporal-schema.sh:/opt/runlane/temporal-schema.sh:ro"]
-    restart: on-failure
-    networks: [servers]
+    restart: "no"
     depends_on:
       postgres:
         condition: service_healthy
 
   temporal:
+    <<: *service
     image: temporalio/server:1.32.0
+    labels: *configured
     entrypoint:
       - /bin/sh
       - -c
@@ -173,11 +189,10 @@ services:
       # Cannot be changed once there is data.
       NUM_HISTORY_SHARDS: "512"
       LOG_LEVEL: warn
+      PROMETHEUS_ENDPOINT: 0.0.0.0:9464
       DYNAMIC_CONFIG_FILE_PATH: /opt/runlane/temporal-dynamicconfig.yaml
     secrets: [temporal_password]
     volumes: ["./deploy/temporal-dynamicconfig.yaml:/opt/runlane/temporal-dynamicconfig.yaml:ro"]
-    restart: unless-stopped
-    networks: [servers]
     depends_on:
       temporal-schema:
         condition: service_completed_successfully
@@ -189,194 +204,161 @@ services:
       start_period: 30s
 
   temporal-namespace:
+    <<: *service
     image: temporalio/admin-tools:1.32.0
     entrypoint: [/bin/sh, /opt/runlane/temporal-namespace.sh]
     environment:
-      TEMPORAL_ADDRESS: temporal:7233
+      # The CLI's own resolver also asks for TXT records, which Docker 20.10 never answers on an internal network.
+      TEMPORAL_ADDRESS: passthrough:///temporal:7233
+      TEMPORAL_NAMESPACE: ${RUNLANE_TEMPORAL_NAMESPACE:-default}
     volumes: ["./deploy/temporal-namespace.sh:/opt/runlane/temporal-namespace.sh:ro"]
-    restart: on-failure
-    networks: [servers]
+    restart: "no"
     depends_on:
       temporal:
         condition: service_healthy
 
   temporal-ui:
+    <<: *service
     image: temporalio/ui:2.54.1
     environment:
       TEMPORAL_ADDRESS: temporal:7233
       TEMPORAL_DISABLE_WRITE_ACTIONS: "true"
-    restart: unless-stopped
-    networks: [servers]
     depends_on:
       temporal-namespace:
         condition: service_completed_successfully
 
+  # The UI shows all workspaces and has no login, so it is published only on loopback.
   temporal-ui-proxy:
-    image: nginx:1.28.0-alpine
-    user: nginx
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    tmpfs: [/tmp]
+    <<: *nginx
     volumes: ["./deploy/temporal-ui-proxy.conf:/etc/nginx/nginx.conf:ro"]
-    ports: ["127.0.0.1:8233:8080"]
-    restart: unless-stopped
+    ports: ["127.0.0.1:${OPERATOR_PORT:-8233}:8080"]
     networks: [servers, published]
+    healthcheck: {test: [CMD, nc, -z, 127.0.0.1, "8080"], interval: 5s}
+
+  tls-proxy:
+    <<: *nginx
+    volumes: ["./deploy/tls-proxy.conf:/etc/nginx/nginx.conf:ro"]
+    secrets: [tls.crt, tls.key]
+    ports: ["${HTTPS_LISTEN:-127.0.0.1:8443}:8443"]
+    networks: [proxy]
+    healthcheck: {test: [CMD, nc, -z, 127.0.0.1, "8443"], interval: 5s}
+
+  prometheus:
+    <<: *confined
+    image: prom/prometheus:v3.5.0
+    profiles: [monitoring]
+    labels: *configured
+    command:
+      - --config.file=/etc/prometheus/prometheus.yml
+      - --storage.tsdb.path=/prometheus
+      - --storage.tsdb.retention.size=2GB
+      - --web.external-url=http://127.0.0.1:${OPERATOR_PORT:-8233}/prometheus
+    volumes: ["./deploy/monitoring:/etc/prometheus:ro", "prometheus-data:/prometheus"]
+    healthcheck: {test: [CMD, wget, -qO-, "http://127.0.0.1:9090/prometheus/-/ready"], interval: 5s, retries: 24}
 
   # --- Runlane
 
-  migrate:
-    <<: *product
-    command: [migrate]
-    healthcheck:
-      disable: true
-    restart: on-failure
-    environment:
-      <<: *addresses
-      RUNLANE_ENABLE_NOOP_TOOL: ${RUNLANE_ENABLE_NOOP_TOOL:-false}
-    secrets: [runlane_database_url, runlane_database_system_url, runlane_s3_access_key, runlane_s3_secret_key]
-    depends_on:
-      postgres:
-        condition: service_healthy
-      s3:
-        condition: service_healthy
-
   api:
-    <<: *product
+    <<: *server-process
     command: [api]
     environment:
-      <<: [*addresses, *model]
+      <<: *environment
       RUNLANE_API_HOST: 0.0.0.0
-      RUNLANE_API_TRUSTED_PROXIES: ${RUNLANE_API_TRUSTED_PROXIES:-}
-      RUNLANE_OIDC_ISSUER: ${RUNLANE_OIDC_ISSUER:-}
-      RUNLANE_OIDC_CLIENT_ID: ${RUNLANE_OIDC_CLIENT_ID:-}
-      RUNLANE_PUBLIC_URL: ${RUNLANE_PUBLIC_URL:-http://127.0.0.1:8300}
-      RUNLANE_API_URL: http://api:8300
-      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
-      # The addresses that scan workers use. The S3 address is part of each upload signature.
-      RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-http://s3-proxy:8333}
-      RUNLANE_GATEWAY_PUBLIC_ADDRESS: ${RUNLANE_GATEWAY_PUBLIC_ADDRESS:-gateway:7243}
+      RUNLANE_API_PORT: "8300"
+      RUNLANE_API_TRUSTED_PROXIES: ${RUNLANE_API_TRUSTED_PROXIES:-${PROXY_SUBNET:-10.213.47.0/28}}
+      RUNLANE_PUBLIC_CA_FILE: /run/secrets/ca.pem
+      # The metrics port does not authenticate. This name binds it to a network that scan workers cannot reach.
+      RUNLANE_METRICS_HOST: api-metrics
     secrets:
+      - ca.pem
       - runlane_database_api_url
       - runlane_database_system_url
       - runlane_key_pepper
+      - runlane_oidc_client_secret
       - runlane_secret_keys
       - runlane_redis_url
       - runlane_s3_access_key
       - runlane_s3_secret_key
-    ports: ["127.0.0.1:8300:8300"]
-    networks: [servers, scan, published]
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
-      s3:
-        condition: service_healthy
-    healthcheck:
-      test:
-        - CMD
-        - python
-        - -P
-        - -c
-        - import urllib.request; urllib.request.urlopen("http://127.0.0.1:8300/readyz", timeout=3)
-      interval: 5s
-      timeout: 5s
-      retries: 12
-      start_period: 15s
+    networks: {servers: {aliases: [api-metrics]}, scan: {}, proxy: {}}
 
   # Scan workers reach Temporal only through the gateway, which limits them to their own tasks.
   gateway:
-    <<: *product
+    <<: *server-process
     command: [gateway]
     environment:
-      <<: *addresses
+      <<: *environment
       RUNLANE_GATEWAY_HOST: 0.0.0.0
+      RUNLANE_GATEWAY_PORT: "7243"
+      RUNLANE_METRICS_HOST: gateway-metrics
     secrets: [runlane_database_system_url, runlane_key_pepper]
-    networks: [servers, scan]
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
-      temporal-namespace:
-        condition: service_completed_successfully
+    networks: {servers: {aliases: [gateway-metrics]}, scan: {}, proxy: {}}
 
   lanes:
-    <<: *product
+    <<: *server-process
     command: [lanes]
-    environment:
-      <<: [*addresses, *scraped]
     secrets: [runlane_database_system_url, runlane_redis_url]
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
-      valkey:
-        condition: service_healthy
-      temporal-namespace:
-        condition: service_completed_successfully
 
   worker-core:
-    <<: *product
+    <<: *server-process
     command: [worker, core]
-    environment:
-      <<: [*addresses, *scraped]
     secrets: [runlane_database_system_url]
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
-      temporal-namespace:
-        condition: service_completed_successfully
 
   worker-results:
-    <<: *product
+    <<: *server-process
     command: [worker, results]
-    environment:
-      <<: [*addresses, *scraped]
-      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
-      RUNLANE_WORK_AGING_INTERVAL_S: ${RUNLANE_WORK_AGING_INTERVAL_S:-0}
-      RUNLANE_WORK_AGING_MAX_PRIORITY: ${RUNLANE_WORK_AGING_MAX_PRIORITY:-10}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
     # Needs outbound access to deliver to integrations.
     networks: [servers, outside]
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
-      s3:
-        condition: service_healthy
-      temporal-namespace:
-        condition: service_completed_successfully
 
   worker-queue:
-    <<: *product
+    <<: *server-process
+    image: runlane-tasks:${RUNLANE_TAG:-}
     command: [worker, queue]
-    environment:
-      <<: [*addresses, *model, *scraped]
-      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
-      RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
-      RUNLANE_WORK_MAX_PREFETCH: ${RUNLANE_WORK_MAX_PREFETCH:-256}
-      RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
-    secrets: [runlane_database_system_url]
+    deploy:
+      replicas: ${QUEUE_WORKERS:-1}
+    secrets: [runlane_database_system_url, runlane_llm_api_key]
     # Lets a restarted worker recover the items of the crashed one at once.
-    volumes: ["queue-state:/var/lib/runlane"]
+    volumes: [*files, "queue-state:/var/lib/runlane"]
     # Handlers may call external services.
     networks: [servers, outside]
     # Longer than the drain timeout.
     stop_grace_period: 60s
-    depends_on:
-      migrate:
-        condition: service_completed_successfully
 
+  # Contacts untrusted hosts, so it is isolated from the backing servers and sees only its own settings.
   worker-scan:
-    <<: *product
-    image: runlane-scanner:${RUNLANE_TAG:-0.1.0}
-    build:
-      context: .
-      target: scanner
-    profiles: [scan]
+    <<: *process
+    image: runlane-scanner:${RUNLANE_TAG:-}
     command: [worker, scan]
+    deploy:
+      replicas: ${SCAN_WORKERS:-1}
+      # Chromium has no limits of its own.
+      resources:
+        limits: {memory: 4g, pids: 2048}
     environment:
-      RUNLANE_METRICS_PORT: "9464"
       RUNLANE_API_URL: http://api:8300
+      RUNLANE_GATEWAY_PUBLIC_ADDRESS: gateway:7243
+      RUNLANE_METRICS_HOST: 127.0.0.1
+      RUNLANE_METRICS_PORT: "9464"
+      RUNLANE_S3_PUBLIC_URL: http://s3-proxy:8333
+      RUNLANE_WORKER_INVITATION: ""
+      RUNLANE_LOG_FORMAT: ${RUNLANE_LOG_FORMAT:-json}
+      RUNLANE_WORKER_MAX_REPLICAS: ${RUNLANE_WORKER_MAX_REPLICAS:-50}
+      RUNLANE_WORKER_NAME: ${RUNLANE_WORKER_NAME:-local}
+      # Taken from .env, if they are set there.
+      RUNLANE_CA_FILE:
+      RUNLANE_CONTAINER_ALLOWED_IMAGES:
+      RUNLANE_CONTAINER_ENGINE_URL:
+      RUNLANE_CONTAINER_NETWORK:
+      RUNLANE_CONTAINER_PULL_IMAGES:
+      RUNLANE_LOG_LEVEL:
+      RUNLANE_MAX_CONTAINERS:
+      RUNLANE_RECOG_DIR:
+      RUNLANE_REDACTION:
+      RUNLANE_WORKER_DRAIN_TIMEOUT_S:
+      RUNLANE_WORKER_TOOLSETS:
     secrets: [runlane_worker_enrollment_key]
-    volumes: ["scan-state:/var/lib/runlane"]
-    # Isolated from the backing servers, because it contacts untrusted hosts.
+    volumes: [*files, "scan-state:/var/lib/runlane"]
+    security_opt: ["no-new-privileges:true", "seccomp=./deploy/scanner-seccomp.json"]
     networks: [scan]
     depends_on:
       api:
@@ -384,12 +366,51 @@ services:
       gateway:
         condition: service_healthy
 
+  # --- One-off containers of the scripts in deploy/. Their output contains secrets, so it is not logged.
+
+  admin:
+    <<: *server-process
+    profiles: [admin]
+    restart: "no"
+    logging: {driver: none}
+    healthcheck: {disable: true}
+    environment:
+      <<: *environment
+      RUNLANE_LOG_FORMAT: ${RUNLANE_LOG_FORMAT:-console}
+      RUNLANE_PROFILE: /run/secrets/cli.json
+      RUNLANE_PUBLIC_CA_FILE: /run/secrets/ca.pem
+      RUNLANE_STATE_DIR: /tmp
+    secrets:
+      - ca.pem
+      - cli.json
+      - runlane_database_url
+      - runlane_database_api_url
+      - runlane_database_system_url
+      - runlane_key_pepper
+      - runlane_secret_keys
+      - runlane_redis_url
+      - runlane_s3_access_key
+      - runlane_s3_secret_key
+
+  volumes:
+    image: postgres:18.6
+    profiles: [admin]
+    entrypoint: [sh, -ec]
+    working_dir: /volumes
+    logging: {driver: none}
+    network_mode: none
+    volumes: ["postgres-data:/volumes/postgres", "valkey-data:/volumes/valkey", "s3-data:/volumes/s3", "scan-state:/volumes/scan"]
+
 networks:
   servers:
     internal: true
   published: {}
   outside: {}
   scan: {}
+  # The API trusts forwarding headers from this range.
+  proxy:
+    ipam:
+      config: [{subnet: "${PROXY_SUBNET:-10.213.47.0/28}"}]
 
 volumes:
   postgres-data: {}
@@ -397,39 +418,29 @@ volumes:
   s3-data: {}
   queue-state: {}
   scan-state: {}
+  prometheus-data: {}
 
 secrets:
-  postgres_password:
-    file: ./deploy/secrets/postgres_password
-  postgres_owner_password:
-    file: ./deploy/secrets/postgres_owner_password
-  postgres_api_password:
-    file: ./deploy/secrets/postgres_api_password
-  postgres_system_password:
-    file: ./deploy/secrets/postgres_system_password
-  temporal_password:
-    file: ./deploy/secrets/temporal_password
-  redis_password:
-    file: ./deploy/secrets/redis_password
-  valkey.conf:
-    file: ./deploy/secrets/valkey.conf
-  s3.json:
-    file: ./deploy/secrets/s3.json
-  runlane_database_url:
-    file: ./deploy/secrets/runlane_database_url
-  runlane_database_api_url:
-    file: ./deploy/secrets/runlane_database_api_url
-  runlane_database_system_url:
-    file: ./deploy/secrets/runlane_database_system_url
-  runlane_key_pepper:
-    file: ./deploy/secrets/runlane_key_pepper
-  runlane_secret_keys:
-    file: ./deploy/secrets/runlane_secret_keys
-  runlane_redis_url:
-    file: ./deploy/secrets/runlane_redis_url
-  runlane_s3_access_key:
-    file: ./deploy/secrets/runlane_s3_access_key
-  runlane_s3_secret_key:
-    file: ./deploy/secrets/runlane_s3_secret_key
-  runlane_worker_enrollment_key:
-    file: ./deploy/secrets/runlane_worker_enrollment_key
+  postgres_password: {file: ./deploy/secrets/postgres_password}
+  postgres_owner_password: {file: ./deploy/secrets/postgres_owner_password}
+  postgres_api_password: {file: ./deploy/secrets/postgres_api_password}
+  postgres_system_password: {file: ./deploy/secrets/postgres_system_password}
+  temporal_password: {file: ./deploy/secrets/temporal_password}
+  redis_password: {file: ./deploy/secrets/redis_password}
+  valkey.conf: {file: ./deploy/secrets/valkey.conf}
+  s3.json: {file: ./deploy/secrets/s3.json}
+  runlane_database_url: {file: ./deploy/secrets/runlane_database_url}
+  runlane_database_api_url: {file: ./deploy/secrets/runlane_database_api_url}
+  runlane_database_system_url: {file: ./deploy/secrets/runlane_database_system_url}
+  runlane_key_pepper: {file: ./deploy/secrets/runlane_key_pepper}
+  runlane_secret_keys: {file: ./deploy/secrets/runlane_secret_keys}
+  runlane_redis_url: {file: ./deploy/secrets/runlane_redis_url}
+  runlane_s3_access_key: {file: ./deploy/secrets/runlane_s3_access_key}
+  runlane_s3_secret_key: {file: ./deploy/secrets/runlane_s3_secret_key}
+  runlane_worker_enrollment_key: {file: ./deploy/secrets/runlane_worker_enrollment_key}
+  runlane_oidc_client_secret: {file: ./deploy/secrets/runlane_oidc_client_secret}
+  runlane_llm_api_key: {file: ./deploy/secrets/runlane_llm_api_key}
+  cli.json: {file: ./deploy/secrets/cli.json}
+  ca.pem: {file: ./deploy/secrets/ca.pem}
+  tls.crt: {file: ./deploy/secrets/tls.crt}
+  tls.key: {file: ./deploy/secrets/tls.key}

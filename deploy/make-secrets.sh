@@ -41,6 +41,7 @@ keep valkey.conf "requirepass $redis
 keep s3.json "{\"identities\": [{\"name\": \"runlane\", \"credentials\": [{\"accessKey\": \"$access_key\", \
 \"secretKey\": \"$secret_key\"}], \"actions\": [\"Admin\", \"Read\", \"List\", \"Tagging\", \"Write\"]}]}
 "
-# The enrollment key is created once the API is running; see docker-compose.yml.
-[ -e "$folder/runlane_worker_enrollment_key" ] || : >"$folder/runlane_worker_enrollment_key"
-printf 'secrets are in %s\n' "$folder"
+# Filled in by install.sh.
+for name in cli.json runlane_worker_enrollment_key ca.pem tls.crt tls.key; do keep "$name" ''; done
+# Optional, and filled in by you.
+for name in runlane_oidc_client_secret runlane_llm_api_key; do keep "$name" ''; done

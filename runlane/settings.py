@@ -76,10 +76,10 @@ _PREFIX = "RUNLANE_"
 LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
-    | {"RUNLANE_SERVER_SOURCE", HANDLER_MARKER_ENV}
+    | {"RUNLANE_SERVER_SOURCE", "RUNLANE_TAG", HANDLER_MARKER_ENV}
     | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
-"""Variables that the embedded stack, the launcher, the CLI or psql read directly; they are not settings."""
+"""Variables that the embedded stack, the launcher, the CLI, Compose or psql read; they are not settings."""
 
 
 ALIASES = {
@@ -275,6 +275,12 @@ class Settings(BaseSettings):
         SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
+    worker_max_replicas: int = Field(
+        1,
+        ge=1,
+        le=1000,
+        description="Scan workers that may share a state directory. The second is named NAME-2, and so on.",
+    )
     worker_toolsets: ToolsetList = Field(
         ",".join(f"{toolset}={slots}" for toolset, slots in DEFAULT_SLOTS.items()),
         description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "

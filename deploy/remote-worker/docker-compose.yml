@@ -18,7 +18,7 @@ services:
     init: true
     read_only: true
     cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
+    security_opt: ["no-new-privileges:true", "seccomp=../scanner-seccomp.json"]
     tmpfs: [/tmp]
     # Chromium has no limits of its own.
     mem_limit: 4g

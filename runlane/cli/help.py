@@ -25,6 +25,7 @@ SECTIONS: Final = {
         "session",
         "permission-group",
         "key",
+        "init",
         "migrate",
         "sweep",
         "docs",
@@ -101,6 +102,7 @@ member invite ana@example.test --group analysts
 member update ana@example.test --group admins
 session list
 permission-group save triage --scope inventory:read --scope inventory:write
+init --allow 10.0.0.0/8
 migrate --check
 network create office 10.1.0.0/16
 notification list --unread

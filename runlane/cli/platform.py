@@ -5,7 +5,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -26,23 +26,19 @@ from runlane.cli.client import (
 )
 from runlane.cli.commands.processes import migrate_database
 from runlane.cli.output import note
+from runlane.cli.seed import Seeded, seed_workspace
 from runlane.cli.startup import check_values
-from runlane.core.errors import NotFound, Unauthenticated, Unavailable
+from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
-from runlane.db.connection import Connection, Pool, open_pool
 from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import check_listening
 from runlane.embedded.state import STOP_GRACE_S
 from runlane.embedded.supervisor import Stack
-from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.scanner.credentials import delete_credential
 from runlane.settings import Settings
-from runlane.workspaces import api_keys
-from runlane.workspaces import service as workspace_service
 
-WORKSPACE: Final = "default"
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "api": ("api",),
     "core": ("worker", "core"),
@@ -133,20 +129,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         yield Platform(stack, settings, seeded.profile)
 
 
-@dataclass(frozen=True, slots=True)
-class _Seeded:
-    """The result of creating a local installation's default workspace and API keys.
-
-    `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered before
-    this start-up. It is used to tell the newly started worker from earlier ones.
-    """
-
-    profile: ClientProfile
-    last_join: datetime | None
-    """The latest worker join before this startup."""
-
-
-async def _start_processes(stack: Stack, options: PlatformOptions, seeded: _Seeded) -> None:
+async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seeded) -> None:
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
@@ -162,67 +145,18 @@ def _settings(environment: Mapping[str, str]) -> Settings:
     return Settings.model_validate({k: v for k, v in values.items() if k in Settings.model_fields})
 
 
-async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
-    """Create the default workspace and its API keys if they are missing, and save the key for the CLI."""
+async def _seed(options: PlatformOptions, settings: Settings) -> Seeded:
     path = options.state_dir / PROFILE_FILE
-    known = read_profile(path) or ClientProfile(settings.api_url, "")
-    pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
-    try:
-        async with pool.acquire() as conn, conn.transaction():
-            workspace_id = await _workspace(conn, options.allowed_networks)
-            last_join = await fleet_service.get_last_join_time(conn, workspace_id)
-        pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
-        seeder = _Seeder(pool, workspace_id, pepper)
-        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
-        enrollment_key = await seeder.key(
-            known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN]
-        )
-    finally:
-        await pool.close()
-    if enrollment_key != known.enrollment_key:  # The worker may have been revoked with its key or workspace.
+    known = read_profile(path)
+    seeded = await seed_workspace(settings, known, options.allowed_networks)
+    if known is None or seeded.profile.enrollment_key != known.enrollment_key:
+        # The worker may have been revoked with its key or workspace.
         delete_credential(options.state_dir / "worker")
-    profile = replace(
-        known,
-        api_url=settings.api_url,
-        api_key=api_key,
-        workspace_id=str(workspace_id),
-        temporal_ui_url=settings.temporal_ui_url,
-        temporal_namespace=settings.temporal_namespace,
-        enrollment_key=enrollment_key,
-    )
-    write_profile(path, profile)
-    return _Seeded(profile, last_join)
+    write_profile(path, seeded.profile)
+    return seeded
 
 
-async def _workspace(conn: Connection, networks: tuple[str, ...]) -> UUID:
-    try:
-        workspace_id = await workspace_service.find_workspace(conn, WORKSPACE)
-    except NotFound:
-        return await workspace_service.create_workspace(conn, WORKSPACE, networks)
-    await workspace_service.allow_networks(conn, workspace_id, networks)
-    return workspace_id
-
-
-@dataclass(frozen=True, slots=True)
-class _Seeder:
-    pool: Pool
-    workspace_id: UUID
-    pepper: bytes
-
-    async def key(self, known: str, name: str, scopes: list[str]) -> str:
-        """Return a valid API key for this workspace: `known` if that key still works, or else a new one."""
-        async with self.pool.acquire() as conn, conn.transaction():
-            try:
-                principal = await api_keys.authenticate(conn, known, self.pepper)
-                if principal.workspace_id == self.workspace_id:
-                    return known
-            except Unauthenticated:
-                pass
-            new = api_keys.NewKey(name, self.workspace_id, scopes)
-            return (await api_keys.create_key(conn, new, self.pepper)).plaintext
-
-
-def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
+def _spec(name: str, stack: Stack, seeded: Seeded) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}

@@ -98,7 +98,7 @@ def _describe_programs(summary: Json) -> Iterator[str]:
         yield "External programs"
     for each in programs:
         yield escape_controls(
-            f"  {each['name']:10}{each['status']:9}{each['remedy'] or each['version'] or ''}".rstrip()
+            f"  {each['name']:9} {each['status']:9}{each['remedy'] or each['version'] or ''}".rstrip()
         )
     if any(each["remedy"] for each in programs):
         yield "  To add one, install it on the scan worker's PATH and restart the worker if it is running."

@@ -65,9 +65,12 @@ async def upgrade(url: str) -> None:
 
 
 async def is_at_head(url: str) -> bool:
-    """Return whether the database is at this release's newest Alembic revision, without importing Alembic."""
+    """Return whether the database has all of this release's migrations, without importing Alembic.
+
+    After a rollback it also has a newer release's, which Alembic would reject.
+    """
     async with open_connection(url) as conn:
-        return await get_revision(conn) == head()
+        return not is_behind(await get_revision(conn))
 
 
 async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
@@ -116,6 +119,11 @@ def head() -> str:
     return revisions()[0]
 
 
+def is_behind(revision: str | None) -> bool:
+    """Return whether a schema lacks migrations. An unknown revision is assumed to be a newer release's."""
+    return revision is None or revision in revisions()[1:]
+
+
 async def get_revision(conn: Connection) -> str | None:
     """Return the database's revision, or None if it has never been migrated."""
     try:
@@ -128,13 +136,11 @@ async def get_revision(conn: Connection) -> str | None:
 async def require_current(conn: Connection) -> None:
     """Check that the database has all of this release's migrations.
 
-    An unknown schema revision is assumed to come from a newer release, and is accepted.
-
     Raises:
         Unavailable: `schema.behind` if migrations are missing.
     """
     found = await get_revision(conn)
-    if found is None or found in revisions()[1:]:
+    if is_behind(found):
         detail = (
             f"The schema revision is {found or 'missing'}, but {head()} is required. Run `runlane migrate`."
         )

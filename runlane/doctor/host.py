@@ -24,7 +24,7 @@ MIN_FREE_BYTES: Final = 1 << 30
 
 def check_installation(settings: Settings) -> list[CheckResult]:
     """Check the installed Python packages, the environment variables' names and the server executables."""
-    servers = [_check_embedded_server(name, settings.state_dir) for name in EXTERNAL_VARIABLES]
+    servers = [_check_embedded_server(name, settings) for name in EXTERNAL_VARIABLES]
     return [_check_packages(), _check_variables(), *servers]
 
 
@@ -85,12 +85,14 @@ def _check_variables() -> CheckResult:
     return CheckResult("settings", CheckLevel.OK, "All RUNLANE_* variables are recognized.")
 
 
-def _check_embedded_server(server: str, state_dir: Path) -> CheckResult:
+def _check_embedded_server(server: str, settings: Settings) -> CheckResult:
     title = f"embedded {server}"
     try:
-        binary = predict_binary(state_dir, server, os.environ)
+        binary = predict_binary(settings.state_dir, server, os.environ)
     except ServerNotFound as error:
-        if all(map(os.environ.get, EXTERNAL_VARIABLES[server])):
+        if all(
+            getattr(settings, name.removeprefix("RUNLANE_").lower()) for name in EXTERNAL_VARIABLES[server]
+        ):
             return CheckResult(title, CheckLevel.OK, "Not installed and not needed.")
         return CheckResult(title, CheckLevel.WARN, f"Needed only by `runlane up`. {error.detail}")
     except StackError as error:

@@ -144,7 +144,7 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
         return [CheckResult("schema", CheckLevel.FAIL, detail)]
     if revision is None:
         return [CheckResult("schema", CheckLevel.FAIL, "The database is empty. Run `runlane migrate`.")]
-    if revision != head:
+    if migrate.is_behind(revision):
         return [
             CheckResult(
                 "schema",
@@ -152,6 +152,9 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
                 f"Found revision {revision}, expected {head}. Run `runlane migrate`.",
             )
         ]
+    if revision != head:
+        detail = f"Revision {revision} is from another version, as after a rollback. This one has {head}."
+        return [CheckResult("schema", CheckLevel.WARN, detail)]
     return [CheckResult("schema", CheckLevel.OK, f"at {head}")]
 
 

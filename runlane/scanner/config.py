@@ -62,6 +62,8 @@ class ScanSettings:
     """The gateway's host:port. If empty, the address from the join response is used."""
     upload_url: str = ""
     """The origin to send uploads to. If empty, the one in each presigned URL is used."""
+    max_replicas: int = 1
+    """How many workers may run with these settings, each with a numbered folder and name."""
     recog_dir: Path | None = None
     """The folder of additional product fingerprints."""
     limits: ScanLimits = field(default_factory=ScanLimits)

@@ -2,7 +2,6 @@
 
 import asyncio
 import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -102,22 +101,28 @@ def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:
 
 
 @contextmanager
-def lock_state_folder(folder: Path) -> Iterator[None]:
-    """Lock the folder that holds this scan worker's credential, so that no second worker can use it.
+def lock_state_folder(settings: ScanSettings) -> Iterator[ScanSettings]:
+    """Lock the first free replica's state folder, and yield the settings with its folder and name.
 
-    The API treats two processes with the same credential as one worker. Each process's registration would
-    replace the other's.
+    The folder holds the credential. The API treats two processes with the same credential as one worker, so
+    each process's registration would replace the other's.
 
     Raises:
-        Conflict: Another worker holds the lock.
+        Conflict: Other workers hold the locks of all `settings.max_replicas` folders.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    descriptor = os.open(folder / "worker.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        yield
-    except BlockingIOError as error:
-        detail = f"Another scan worker is using {folder}. Give each worker its own RUNLANE_STATE_DIR."
-        raise Conflict(detail, code="worker.state_in_use") from error
-    finally:
-        os.close(descriptor)
+    for number in range(1, settings.max_replicas + 1):
+        suffix = f"-{number}" if number > 1 else ""
+        folder = Path(f"{settings.state_dir}{suffix}")
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with (folder / "worker.lock").open("a") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            yield replace(settings, state_dir=folder, name=settings.name + suffix)
+            return
+    raise Conflict(
+        f"Another scan worker is using {settings.state_dir}. Give each worker its own RUNLANE_STATE_DIR, or "
+        "raise RUNLANE_WORKER_MAX_REPLICAS.",
+        code="worker.state_in_use",
+    )

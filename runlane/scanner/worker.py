@@ -60,7 +60,8 @@ async def run_scan_worker(
     if settings.recog_dir:
         fingerprints, skipped = read_fingerprints(settings.recog_dir)
         log.info("fingerprints_read", usable=sum(map(len, fingerprints.values())), skipped=skipped)
-    with lock_state_folder(settings.state_dir):
+    with lock_state_folder(settings) as replica:
+        settings = replica
         async with (
             WorkerApi(settings.api_url, settings.upload_url) as api,
             Launcher(settings.recog_dir) as launcher,

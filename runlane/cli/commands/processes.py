@@ -5,15 +5,16 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from runlane.cli.client import state_dir
+from runlane.cli.client import read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
-from runlane.cli.output import note, print_result
+from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
+from runlane.cli.output import note, print_json, print_result
 
 if TYPE_CHECKING:
     from runlane.scanner.config import ContainerSettings
@@ -45,6 +46,7 @@ def register(app: typer.Typer) -> None:
     app.command("gateway")(gateway)
     app.command("lanes")(lanes)
     app.command("migrate")(migrate)
+    app.command("init")(init)
 
 
 def api() -> None:
@@ -136,6 +138,20 @@ def migrate(
     print_result({"revision": head()}, f"The schema is at revision {head()}.", as_json=as_json)
 
 
+def init(allow: Allow = None) -> None:
+    """Migrate, create the default workspace and its keys, and print a CLI profile as JSON.
+
+    The keys of the profile in RUNLANE_PROFILE are kept if they are valid, so this can be repeated.
+    """
+    from runlane.cli.seed import seed_workspace
+
+    settings = _load(("api_url", "key_pepper"))
+    path = os.environ.get("RUNLANE_PROFILE")
+    known = read_profile(Path(path)) if path else None
+    asyncio.run(migrate_database(settings))
+    print_json(asdict(asyncio.run(seed_workspace(settings, known, tuple(allow or ()))).profile))
+
+
 async def _check_schema(settings: "Settings") -> None:
     from runlane.cli.startup import require_database
     from runlane.core.errors import Unavailable
@@ -203,6 +219,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         api_url=settings.api_url,
         state_dir=settings.state_dir / "worker",
         name=settings.worker_name or socket.gethostname(),
+        max_replicas=settings.worker_max_replicas,
         toolsets=settings.worker_slots,
         enrollment_key=settings.worker_enrollment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,

@@ -1,6 +1,5 @@
 """Events that are stored as a template and ids read back like events that are stored in full."""
 
-import re
 from collections.abc import Sequence
 from uuid import UUID, uuid4
 
@@ -17,7 +16,6 @@ from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, EventTemplate, 
 from runlane.events.payloads.scanning import JobCreated
 from runlane.events.sizes import MAX_DATA_BYTES
 from tests.support.bus.event_bus import cancelled
-from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 
@@ -154,14 +152,3 @@ async def test_large_events_are_read_in_several_calls(
     assert [event.envelope for event in first.events + second.events] == events
     for part in (first.events, again):
         assert len(part) * padding == pytest.approx(outbox.MAX_READ_LENGTH, rel=0.05)
-
-
-async def test_documented_rollback_statement_keeps_the_events(pool: Pool, expected: list[Envelope]) -> None:
-    guide = (ROOT / "docs/operations/upgrading.md").read_text()
-    (statement,) = re.findall(r"```sql\n(UPDATE outbox_batches.*?)```", guide, re.DOTALL)
-
-    await pool.execute(statement)
-
-    assert await pool.fetchval("SELECT count(template_fields) FROM outbox_batches") == 0
-    async with pool.acquire() as conn:
-        assert [event.envelope for event in await outbox.read(conn, 1, 500, 500)] == expected

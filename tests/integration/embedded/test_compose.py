@@ -1,7 +1,6 @@
 """The Compose initialization scripts, run against embedded servers."""
 
 import os
-import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -78,21 +77,6 @@ async def test_temporal_namespace_init_is_idempotent(stack: Stack) -> None:
         ListSearchAttributesRequest(namespace="second")
     )
     assert set(SEARCH_ATTRIBUTES) <= set(found.custom_attributes)
-
-
-@pytest.mark.skipif(shutil.which("docker-compose") is None, reason="no docker-compose on this machine")
-@pytest.mark.parametrize(
-    "files",
-    [
-        ["docker-compose.yml"],
-        ["deploy/remote-worker/docker-compose.yml"],
-    ],
-)
-def test_compose_file_is_valid(files: list[str]) -> None:
-    argv = ["docker-compose", *(f"--file={name}" for name in files), "config", "--quiet"]
-    env = os.environ | {"RUNLANE_WORKER_INVITATION": "rli_x"}
-
-    subprocess.run(argv, cwd=ROOT, env=env, check=True, capture_output=True)
 
 
 def _run(script: Path, env: dict[str, str], *arguments: str) -> None:

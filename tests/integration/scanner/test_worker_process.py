@@ -3,6 +3,7 @@
 import asyncio
 import stat
 from dataclasses import replace
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -11,8 +12,9 @@ from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # type: ign
 from temporalio.bridge.worker import Worker as BridgeWorker
 
 from runlane.core.errors import Conflict
+from runlane.scanner.config import ScanSettings
 from runlane.scanner.credentials import SavedCredential, load_credential, save_credential
-from runlane.scanner.enrollment import JoinFailed
+from runlane.scanner.enrollment import JoinFailed, lock_state_folder
 from runlane.scanner.worker import run_scan_worker
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S, until
@@ -62,6 +64,17 @@ async def test_second_worker_on_the_same_folder_is_refused(deployment: WorkerHar
         with pytest.raises(Conflict) as refused:
             await run_scan_worker(deployment.scan_settings(), asyncio.Event())
     assert refused.value.code == "worker.state_in_use"
+
+
+def test_replicas_take_the_first_free_folder(tmp_path: Path) -> None:
+    settings = ScanSettings("http://api", tmp_path / "worker", "local", max_replicas=2)
+    with lock_state_folder(settings) as first, lock_state_folder(settings) as second:
+        assert first == settings
+        assert (second.name, second.state_dir) == ("local-2", tmp_path / "worker-2")
+        with pytest.raises(Conflict, match="RUNLANE_WORKER_MAX_REPLICAS"), lock_state_folder(settings):
+            pass
+    with lock_state_folder(settings) as restarted:
+        assert restarted == first
 
 
 async def test_replaced_worker_exits(deployment: WorkerHarness) -> None:

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 VERSION = "v1.32.0"
-MODULE = "go.temporal.io/server"
+UI_VERSION = "v2.54.1"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 
 
@@ -16,13 +16,23 @@ def build_temporal() -> Path:
 
     The first call needs Go and takes about ten minutes.
     """
-    folder = CACHE / f"runlane-temporal-{VERSION}"
-    if not all((folder / name).exists() for name in ("server", "sql")):
-        _go(folder, "install", f"{MODULE}/cmd/server@{VERSION}", f"{MODULE}/cmd/tools/sql@{VERSION}")
-    for name in ("schema", "docker"):
-        if not (folder / name).exists():
-            source = json.loads(_go(folder, "mod", "download", "-json", f"{MODULE}@{VERSION}"))["Dir"]
-            shutil.copytree(Path(source, name), folder / name)
+    programs = ["cmd/server", "cmd/tools/sql"]
+    return _build("temporal", "go.temporal.io/server", VERSION, programs, ["schema", "docker"])
+
+
+def build_temporal_ui() -> Path:
+    """Return a folder with the Web UI's program `server` and its `config/`."""
+    return _build("temporal-ui", "github.com/temporalio/ui-server/v2", UI_VERSION, ["cmd/server"], ["config"])
+
+
+def _build(name: str, module: str, version: str, programs: list[str], sources: list[str]) -> Path:
+    folder = CACHE / f"runlane-{name}-{version}"
+    if not all((folder / Path(program).name).exists() for program in programs):
+        _go(folder, "install", *(f"{module}/{program}@{version}" for program in programs))
+    for source in sources:
+        if not (folder / source).exists():
+            root = json.loads(_go(folder, "mod", "download", "-json", f"{module}@{version}"))["Dir"]
+            shutil.copytree(Path(root, source), folder / source)
     return folder
 
 

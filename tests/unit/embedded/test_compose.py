@@ -1,32 +1,36 @@
 """Static checks of the Compose file and Dockerfile: references, pinned versions, secrets and networks."""
 
+import inspect
 import re
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Annotated
 
 import pytest
 import yaml
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SecretStr
 from typer.core import TyperGroup
 from typer.main import get_command
 
 from runlane.cli import app
+from runlane.cli.commands import processes
+from runlane.cli.platform import SERVER_ONLY_VARIABLES
 from runlane.doctor.host import PACKAGES
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
-from runlane.settings import Settings
+from runlane.settings import Settings, variable
 from runlane.tools.adapters import PROGRAMS
 from tests.support.paths import ROOT
 
-OUR_IMAGE = ("runlane:", "runlane-scanner:")
+OUR_IMAGE = ("runlane:", "runlane-scanner:", "runlane-tasks:")
 DEFAULT_COMMANDS = {
-    "migrate",
     "api",
     "gateway",
     "lanes",
     "worker core",
     "worker results",
     "worker queue",
+    "worker scan",
 }
 
 
@@ -40,10 +44,13 @@ class Service(BaseModel):
     image: str
     command: list[str] = []
     entrypoint: list[str] = []
-    environment: dict[str, str] = {}
+    environment: dict[str, str | None] = {}
+    env_file: list[str] = []
+    restart: str = "no"
+    logging: dict[str, object] = {}
     secrets: list[str] = []
     ports: list[str] = []
-    networks: list[str] = []
+    networks: Annotated[list[str], BeforeValidator(lambda names: [*names])] = []
     profiles: list[str] = []
     volumes: list[str] = []
     depends_on: dict[str, Dependency] = {}
@@ -57,7 +64,7 @@ class Secret(BaseModel):
 class Compose(BaseModel):
     services: dict[str, Service]
     secrets: dict[str, Secret]
-    networks: dict[str, dict[str, bool]]
+    networks: dict[str, dict[str, object]]
     volumes: dict[str, dict[str, str]] = Field(default_factory=dict)
 
 
@@ -76,22 +83,18 @@ def test_every_service_command_exists_in_cli(compose: Compose) -> None:
         for word in service.command:
             assert word in commands, f"{name}: runlane {' '.join(service.command)}"
             commands = _subcommands(commands[word])
-        assert not commands, f"{name} is a group of commands"
+        assert not commands or name == "admin", f"{name} is a group of commands"
 
 
-def test_all_services_but_scan_worker_start_by_default(compose: Compose) -> None:
+def test_all_processes_start_by_default(compose: Compose) -> None:
     started = {" ".join(entry.command) for _, entry in _runlane_services(compose) if not entry.profiles}
 
     assert started == DEFAULT_COMMANDS
-    assert [entry.command for _, entry in _runlane_services(compose) if entry.profiles] == [
-        ["worker", "scan"]
-    ]
 
 
 def test_every_image_is_pinned_to_a_version(compose: Compose) -> None:
     for name, service in compose.services.items():
-        tag = re.split(r":-?", service.image)[-1].removesuffix("}")
-        assert re.match(r"\d+\.\d+", tag), f"{name}: {service.image}"
+        assert re.search(r":(v?\d+\.\d+|\$\{RUNLANE_TAG:)", service.image), f"{name}: {service.image}"
 
 
 def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
@@ -106,7 +109,7 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
         elif instruction == "USER":
             users[stage] = words[0]
 
-    assert users == {"build": "root", "runtime": "runlane", "scanner": "runlane", "default": "runlane"}
+    assert {users[target] for target in ("runtime", "tasks", "scanner", "default")} == {"runlane"}
 
 
 def test_image_contains_every_package() -> None:
@@ -134,44 +137,96 @@ def test_every_secret_is_declared_used_and_a_file(compose: Compose) -> None:
 
 def test_no_environment_holds_a_password(compose: Compose) -> None:
     for name, service in compose.services.items():
-        for variable, value in service.environment.items():
-            is_secret = re.search(r"PASSWORD|PWD|SECRET|KEY|TOKEN|PEPPER|DATABASE", variable)
-            assert not is_secret or variable.endswith("_FILE"), f"{name}: {variable}"
-            assert not re.search(r"://[^/\s]*:[^/\s]*@", value), f"{name}: {variable}"
+        for key, value in service.environment.items():
+            is_secret = re.search(r"PASSWORD|PWD|SECRET|KEY|TOKEN|PEPPER|DATABASE", key)
+            assert not is_secret or key.endswith("_FILE"), f"{name}: {key}"
+            assert not re.search(r"://[^/\s]*:[^/\s]*@", value or ""), f"{name}: {key}"
 
 
 def test_services_use_only_known_settings(compose: Compose) -> None:
     known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
     for name, service in _runlane_services(compose):
-        secrets = {secret.upper() for secret in service.secrets}
-        variables = {variable for variable in service.environment if not variable.startswith("OTEL_")}
+        secrets = {secret.upper() for secret in service.secrets if "." not in secret}
+        variables = service.environment.keys() - {"RUNLANE_PROFILE"}
         assert (variables | secrets) <= known, name
+
+
+def test_every_setting_reaches_the_server_processes(compose: Compose) -> None:
+    secret = {
+        variable(name) for name, field in Settings.model_fields.items() if field.annotation is SecretStr
+    }
+    unused = {"RUNLANE_TEMPORAL_API_KEY", "RUNLANE_WORKER_INVITATION"}
+
+    assert secret - unused <= set(map(str.upper, compose.secrets)), "Give a new secret a file and a service."
+    for name, service in _runlane_services(compose):
+        assert service.env_file == ([] if name == "worker-scan" else [".env"]), name
+
+
+def test_every_process_gets_its_required_settings(compose: Compose) -> None:
+    services = {service.command[-1]: service for _, service in _runlane_services(compose) if service.command}
+    for process, required in processes.REQUIRED_SETTINGS.items():
+        without_default = set(required) - {"database_direct_url", "state_dir"}
+        assert set(map(variable, without_default)) <= _variables(services[process]), process
+
+
+def test_scan_worker_gets_every_setting_that_it_reads(compose: Compose) -> None:
+    # These functions turn `Settings` into the scan worker's own configuration.
+    readers = (processes._load, processes._run_scan, processes._container_settings, processes._open_engine)
+    read = set(re.findall(r"\bsettings\.(\w+)", "".join(map(inspect.getsource, readers))))
+    for name in read - Settings.model_fields.keys():
+        read |= set(re.findall(r"self\.(\w+)", inspect.getsource(getattr(Settings, name).fget)))
+    fields = read & Settings.model_fields.keys() - {"state_dir"}
+
+    assert {"worker_toolsets", "max_containers"} <= fields
+    assert set(map(variable, fields)) <= _variables(compose.services["worker-scan"])
+
+
+def test_no_server_secret_reaches_a_scan_worker(compose: Compose) -> None:
+    scanner = compose.services["worker-scan"]
+    visible = _variables(scanner) | set(re.findall(r"\$\{?(\w+)", str(scanner.environment)))
+
+    assert all(name.startswith("RUNLANE_WORKER_") for name in visible.intersection(SERVER_ONLY_VARIABLES))
+    assert not scanner.env_file
+    assert [volume.split(":")[0] for volume in scanner.volumes] == ["./deploy/files", "scan-state"]
+
+
+def _variables(service: Service) -> set[str]:
+    return {*service.environment, *map(str.upper, service.secrets)}
 
 
 def test_every_process_has_a_readiness_check(compose: Compose) -> None:
     for name, service in _runlane_services(compose):
-        if name != "migrate":
-            port = 8300 if name == "api" else service.environment["RUNLANE_METRICS_PORT"]
-            assert f"http://127.0.0.1:{port}/readyz" in str(service.healthcheck), name
+        assert "GET /readyz" in str(service.healthcheck) or name == "admin", name
+
+
+def test_every_log_is_bounded(compose: Compose) -> None:
+    for name, service in compose.services.items():
+        assert service.logging == {"driver": "none"} or "max-size" in str(service.logging), name
+
+
+def test_setup_steps_are_not_restarted_forever(compose: Compose) -> None:
+    for service in compose.services.values():
+        for name, dependency in service.depends_on.items():
+            assert dependency.condition == "service_healthy" or compose.services[name].restart == "no", name
 
 
 def test_prometheus_reaches_the_metrics_ports_and_scan_workers_do_not(compose: Compose) -> None:
     config = yaml.safe_load((ROOT / "deploy" / "monitoring" / "prometheus.yml").read_text())
-    exposed = {
-        f"{name}:{service.environment['RUNLANE_METRICS_PORT']}": service
-        for name, service in _runlane_services(compose)
-        if "RUNLANE_METRICS_HOST" in service.environment
+    services = dict(_runlane_services(compose))
+
+    assert set(config["scrape_configs"][0]["static_configs"][0]["targets"]) == {
+        f"{name}:9464" for name in services.keys() - {"admin", "worker-scan"}
     }
+    for name, service in services.items():
+        if "scan" in service.networks:
+            assert service.environment["RUNLANE_METRICS_HOST"] in {"127.0.0.1", f"{name}-metrics"}
 
-    assert set(config["scrape_configs"][0]["static_configs"][0]["targets"]) == exposed.keys()
-    assert not any("scan" in service.networks for service in exposed.values())
 
-
-def test_ports_are_published_only_on_loopback(compose: Compose) -> None:
-    published = {name: entry.ports for name, entry in compose.services.items() if entry.ports}
-
-    assert set(published) == {"api", "temporal-ui-proxy"}
-    assert all(port.startswith("127.0.0.1:") for ports in published.values() for port in ports)
+def test_only_https_can_be_published_beyond_loopback(compose: Compose) -> None:
+    assert {name: entry.ports for name, entry in compose.services.items() if entry.ports} == {
+        "tls-proxy": ["${HTTPS_LISTEN:-127.0.0.1:8443}:8443"],
+        "temporal-ui-proxy": ["127.0.0.1:${OPERATOR_PORT:-8233}:8080"],
+    }
 
 
 def test_scan_workers_reach_no_database_and_no_bus(compose: Compose) -> None:
@@ -189,7 +244,7 @@ def test_scan_workers_reach_only_the_s3_port_of_the_object_store(compose: Compos
 
     assert on_scan_network == {"worker-scan", "api", "gateway", "s3-proxy"}
     assert re.findall(r"\bs3:(\d+)", (ROOT / "deploy" / "s3-proxy.conf").read_text()) == ["8333"]
-    assert "http://s3-proxy:8333" in compose.services["api"].environment["RUNLANE_S3_PUBLIC_URL"]
+    assert compose.services["worker-scan"].environment["RUNLANE_S3_PUBLIC_URL"] == "http://s3-proxy:8333"
 
 
 def test_object_store_internals_listen_on_loopback(compose: Compose) -> None:
@@ -215,7 +270,7 @@ def test_mounted_files_exist(compose: Compose) -> None:
     files = [source for source in mounted if source.startswith("./")]
 
     assert files
-    assert all((ROOT / source).is_file() for source in files)
+    assert all((ROOT / source).exists() for source in files)
     assert {source for source in mounted if not source.startswith("./")} == set(compose.volumes)
 
 

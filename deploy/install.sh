@@ -1,0 +1,85 @@
+#!/usr/bin/env bash
+# usage: deploy/install.sh [OPTION]...
+#
+# Start Runlane with Docker Compose and print a sign-in link. Run it again to apply changed settings.
+#
+#   --url https://NAME[:PORT]   Where users and scan workers reach this machine. It is remembered.
+#                               The default, https://localhost:8443, listens only on loopback.
+#   --email ADDRESS             The operator to sign in. Defaults to the user name `admin`.
+#   --allow CIDR                Allow scans of this non-public range. Repeatable.
+#   --cert FILE --key FILE      Your own certificate chain and key, instead of a generated authority's.
+#   --ca FILE                   The authority of your certificate, unless it is a public one.
+source "$(dirname "$0")/common.sh"
+
+# Replaces the certificate if it is ours, and is for another name or expires within a year.
+issue_certificate() (
+    cd $secrets
+    request=(openssl req -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes)
+    if [[ ! -s ca.pem ]]; then
+        "${request[@]}" -x509 -days 7300 -subj '/CN=Runlane CA' -keyout ca.key -out ca.pem \
+            -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign \
+            -addext subjectKeyIdentifier=hash
+    fi
+    if [[ -s tls.crt ]]; then
+        [[ $(openssl x509 -in tls.crt -noout -issuer) == *'Runlane CA' ]] || return 0
+        ! { covers_host tls.crt && openssl x509 -in tls.crt -checkend $((365 * 86400)) >/dev/null; } || return 0
+    fi
+    "${request[@]}" -subj /CN=Runlane -keyout tls.key |
+        openssl x509 -req -days 825 -CA ca.pem -CAkey ca.key -set_serial "0x$(openssl rand -hex 16)" -out tls.crt \
+            -extfile <(printf '%s\n' "subjectAltName=$name_type:$host" extendedKeyUsage=serverAuth authorityKeyIdentifier=keyid)
+    chmod 644 tls.key
+)
+
+covers_host() { [[ $(openssl x509 -in "$1" -noout "$name_check" "$host") == *'does match'* ]]; }
+
+url=$(get_setting RUNLANE_PUBLIC_URL) email='' cert='' key='' ca='' allow=()
+while [[ $# -gt 0 ]]; do
+    [[ $1 != --*=* ]] || set -- "${1%%=*}" "${1#*=}" "${@:2}"
+    [[ $# -gt 1 ]] || usage
+    case $1 in
+    --url) url=${2%/} ;;
+    --email) email=$2 ;;
+    --allow) allow+=(--allow "$2") ;;
+    --cert | --key | --ca) printf -v "${1#--}" %s "$(absolute "$2")" ;;
+    *) say "error: Unknown option $1." && usage ;;
+    esac
+    shift 2
+done
+
+[[ ${url:=https://localhost:8443} =~ ^https://([a-z0-9.-]+)(:([0-9]+))?$ ]] ||
+    fail "The URL '$url' is invalid. Use https://NAME or https://NAME:PORT, with a lowercase name or an IPv4 address."
+host=${BASH_REMATCH[1]} listen=${BASH_REMATCH[3]:-443} name_type=DNS name_check=-checkhost url=${url%:443}
+[[ ! $host =~ ^[0-9.]+$ ]] || name_type=IP name_check=-checkip
+[[ $host != localhost && $host != 127.0.0.1 ]] || listen=127.0.0.1:$listen
+
+check_settings
+command -v openssl >/dev/null || fail 'Install openssl.'
+deploy/make-secrets.sh
+if [[ -n $cert$key$ca ]]; then
+    [[ -r $cert && -r $key && $(openssl x509 -in "$cert" -noout -pubkey) == "$(openssl pkey -in "$key" -pubout)" ]] ||
+        fail "--cert ($cert) and --key ($key) must be a PEM certificate and its key."
+    covers_host "$cert" || fail "$cert is not valid for $host. Check --url."
+    openssl verify ${ca:+-CAfile "$ca"} -untrusted "$cert" "$cert" >&2 ||
+        fail "Workers would not trust $cert. Include its intermediate certificates, and name a private authority with --ca."
+    install -m 644 "$cert" $secrets/tls.crt
+    install -m 644 "$key" $secrets/tls.key
+    [[ -z $ca ]] || install -m 644 "$ca" $secrets/ca.pem
+fi
+issue_certificate
+covers_host $secrets/tls.crt || fail "Your certificate is not valid for $host. Give another with --cert and --key."
+if [[ $url != "$(get_setting RUNLANE_PUBLIC_URL)" || -z $(get_setting HTTPS_LISTEN) ]]; then
+    set_setting RUNLANE_PUBLIC_URL "$url"
+    set_setting HTTPS_LISTEN "$listen"
+fi
+# A repeated run must not bring back an operator who was removed.
+[[ -s $versions ]] || email=${email:-admin}
+
+require_docker
+select_images
+start "$(get_setting RUNLANE_TAG)" "${allow[@]}"
+if [[ -n $email ]]; then
+    say "If your browser does not trust the certificate, import $secrets/ca.pem. Sign in as $email:"
+    run_once admin sign-in "$email" --group operators </dev/null
+else
+    say 'For a sign-in link, run: deploy/runlane sign-in [EMAIL]'
+fi

@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# usage: deploy/restore.sh FOLDER [--replace]
+#
+# Restore a backup of deploy/backup.sh and start Runlane. It also works in a new clone on another machine.
+# --replace is required if an installation has data, which is then lost.
+source "$(dirname "$0")/common.sh"
+
+[[ ${1:--} != -* && ($# -eq 1 || ${*:2} == --replace) ]] || usage
+folder=$(absolute "$1")
+(cd "$folder" && sha256sum --check --quiet SHA256SUMS) || fail "$folder is not a complete, intact backup."
+require_docker
+
+# Compose finds volumes by the project's name. The name in the backup may also be that of another checkout.
+project_names() {
+    docker compose config 2>/dev/null || true
+    docker compose --env-file <(tar -xzOf "$folder/config.tar.gz" .env) --project-directory . --file - config \
+        <<<'services: {none: {image: none}}'
+}
+projects=$(project_names | sed -n 's/^name: //p')
+for project in $projects; do
+    if [[ $# -eq 1 ]] && docker volume inspect "${project}_postgres-data" >/dev/null 2>&1; then
+        fail "The Compose project '$project' has data. Save it with deploy/backup.sh, then add --replace to overwrite it."
+    fi
+done
+
+tar -xzpf "$folder/config.tar.gz" --no-same-owner
+deploy/make-secrets.sh
+select_images
+docker compose down --remove-orphans
+# Temporal and Valkey start empty. Runlane rebuilds their state from its own database.
+run_once volumes 'find postgres valkey s3 -mindepth 1 -delete; rm -rf scan/worker*; tar -xz --numeric-owner' \
+    <"$folder/volumes.tar.gz"
+up postgres
+docker compose exec -T postgres pg_restore --username postgres --dbname runlane --single-transaction <"$folder/runlane.dump"
+docker compose exec -T postgres psql --username postgres --dbname runlane --quiet --command ANALYZE </dev/null
+start "$(get_setting RUNLANE_TAG)"

@@ -1,0 +1,89 @@
+"""The default workspace and API keys of a new installation."""
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from runlane.cli.client import (
+    ClientProfile,
+)
+from runlane.core.errors import NotFound, Unauthenticated
+from runlane.db.connection import Connection, Pool, open_pool
+from runlane.registry.fleet import service as fleet_service
+from runlane.settings import Settings
+from runlane.workspaces import api_keys
+from runlane.workspaces import service as workspace_service
+
+WORKSPACE: Final = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class Seeded:
+    """The result of creating a local installation's default workspace and API keys.
+
+    `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered before
+    this start-up. It is used to tell the newly started worker from earlier ones.
+    """
+
+    profile: ClientProfile
+    last_join: datetime | None
+    """The latest worker join before this startup."""
+
+
+async def seed_workspace(
+    settings: Settings, known: ClientProfile | None, networks: tuple[str, ...]
+) -> Seeded:
+    """Create the default workspace if it is missing, allow `networks`, and replace `known`'s invalid keys."""
+    known = known or ClientProfile(settings.api_url, "")
+    pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
+    try:
+        async with pool.acquire() as conn, conn.transaction():
+            workspace_id = await _workspace(conn, networks)
+            last_join = await fleet_service.get_last_join_time(conn, workspace_id)
+        pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
+        seeder = _Seeder(pool, workspace_id, pepper)
+        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
+        enrollment_key = await seeder.key(
+            known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN]
+        )
+    finally:
+        await pool.close()
+    profile = replace(
+        known,
+        api_url=settings.api_url,
+        api_key=api_key,
+        workspace_id=str(workspace_id),
+        temporal_ui_url=settings.temporal_ui_url,
+        temporal_namespace=settings.temporal_namespace,
+        enrollment_key=enrollment_key,
+    )
+    return Seeded(profile, last_join)
+
+
+async def _workspace(conn: Connection, networks: tuple[str, ...]) -> UUID:
+    try:
+        workspace_id = await workspace_service.find_workspace(conn, WORKSPACE)
+    except NotFound:
+        return await workspace_service.create_workspace(conn, WORKSPACE, networks)
+    await workspace_service.allow_networks(conn, workspace_id, networks)
+    return workspace_id
+
+
+@dataclass(frozen=True, slots=True)
+class _Seeder:
+    pool: Pool
+    workspace_id: UUID
+    pepper: bytes
+
+    async def key(self, known: str, name: str, scopes: list[str]) -> str:
+        """Return a valid API key for this workspace: `known` if that key still works, or else a new one."""
+        async with self.pool.acquire() as conn, conn.transaction():
+            try:
+                principal = await api_keys.authenticate(conn, known, self.pepper)
+                if principal.workspace_id == self.workspace_id:
+                    return known
+            except Unauthenticated:
+                pass
+            new = api_keys.NewKey(name, self.workspace_id, scopes)
+            return (await api_keys.create_key(conn, new, self.pepper)).plaintext

@@ -1,0 +1,91 @@
+"""What the deployment scripts do before they need Docker. tests/deploy covers the rest."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed")
+
+NO_DOCKER = "Install Docker"
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    folder = tmp_path / "a clone"
+    (folder / "deploy").mkdir(parents=True)
+    for path in (*ROOT.glob("deploy/*.sh"), ROOT / ".env.example", ROOT / "docker-compose.yml"):
+        shutil.copy(path, folder / path.relative_to(ROOT))
+    (folder / "docker").symlink_to(str(shutil.which("false")))
+    return folder
+
+
+def run(clone: Path, *argv: str) -> str:
+    env = {"PATH": f"{clone}{os.pathsep}{os.environ['PATH']}"}
+    result = subprocess.run(argv, cwd=clone, env=env, capture_output=True, text=True)
+    return result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("RUNLANE_RETENTION_JOB_DAYS=3650", "RUNLANE_RETENTION_JOB_DAYS is not a setting"),
+        (" export runlane_redaction=strict", "runlane_redaction is not a setting"),
+        ("RUNLANE_LLM_API_KEY=hunter2", "belongs in the file deploy/secrets/runlane_llm_api_key"),
+        ("RUNLANE_API_PORT=80", "RUNLANE_API_PORT is fixed"),
+        ("RUNLANE_RETENTION_JOBS_DAYS=3650\nRUNLANE_REDACTION=strict\nRUNLANE_WORKER_NAME=hq", NO_DOCKER),
+    ],
+)
+def test_settings_without_effect_are_rejected(clone: Path, line: str, message: str) -> None:
+    (clone / ".env").write_text(line)
+
+    output = run(clone, "deploy/install.sh")
+
+    assert message in output
+    assert "hunter2" not in output
+
+
+@pytest.mark.parametrize(
+    ("url", "check", "listen"),
+    [
+        ("https://runlane.test/", "-verify_hostname=runlane.test", "443"),
+        ("https://192.0.2.7:9443", "-verify_ip=192.0.2.7", "9443"),
+        ("https://localhost:8443", "-verify_hostname=localhost", "127.0.0.1:8443"),
+    ],
+)
+def test_certificate_follows_the_url(clone: Path, url: str, check: str, listen: str) -> None:
+    run(clone, "deploy/install.sh")
+    shutil.copy(clone / "deploy/secrets/ca.pem", clone)
+
+    run(clone, "deploy/install.sh", "--url", url)
+
+    assert "OK" in run(
+        clone, "openssl", "verify", "-x509_strict", "-CAfile=ca.pem", check, "deploy/secrets/tls.crt"
+    )
+    assert f"HTTPS_LISTEN={listen}\n" in (clone / ".env").read_text()
+
+
+def test_own_certificate_is_checked_and_kept(clone: Path) -> None:
+    create = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=own -keyout own.key -out own.crt -addext"
+    run(clone, *create.split(), "subjectAltName=DNS:own.test")
+    install = ["deploy/install.sh", "--cert=own.crt", "--key=own.key"]
+
+    assert "not valid for localhost" in run(clone, *install)
+    assert "would not trust" in run(clone, *install, "--url=https://own.test")
+    assert NO_DOCKER in run(clone, *install, "--url=https://own.test", "--ca=own.crt")
+    assert NO_DOCKER in run(clone, "deploy/install.sh")
+    assert (clone / "deploy/secrets/tls.crt").read_text() == (clone / "own.crt").read_text()
+
+
+def test_damaged_backup_is_not_restored(clone: Path) -> None:
+    (clone / "runlane.dump").write_text("whole")
+    (clone / "SHA256SUMS").write_text(run(clone, "sha256sum", "runlane.dump"))
+    assert NO_DOCKER in run(clone, "deploy/restore.sh", ".")
+
+    (clone / "runlane.dump").write_text("who")
+
+    assert "not a complete, intact backup" in run(clone, "deploy/restore.sh", ".", "--replace")
