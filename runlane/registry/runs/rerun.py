@@ -214,7 +214,7 @@ async def rerun_jobs(
 
     The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target.
     """
-    statement = select(jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
+    statement = select(*jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
     statement = statement.where(query.any_of(jobs.c.id, job_ids)).order_by(
         jobs.c.run_id, jobs.c.id
     )  # The lock order.
