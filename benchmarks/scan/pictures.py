@@ -32,9 +32,7 @@ async def take_pictures(link: str, report: Path, review: Path | None) -> None:
     async with browser.launch_browser() as chromium, browser.open_tab(chromium) as page:
         await open_page(page, report.as_uri())
         await page.screenshot(path=_IMAGES / "report.png")
-        await page.goto(link)
-        async with page.expect_navigation():
-            await page.get_by_role("button", name="Sign in").click()
+        await browser.sign_in(page, link)
         for name, path in _PICTURES.items():
             await open_page(page, root + path)
             await page.screenshot(path=_IMAGES / f"{name}.png")

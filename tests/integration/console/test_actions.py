@@ -101,7 +101,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/scope/blackouts/{window_id}/delete", {}, "not 2099-01-01"),
     ("/backlog/pause", {"reason": "Change freeze"}, f"Workspace Change freeze {MEMBER}"),
     ("/backlog/pauses/{pause_id}/end", {}, "not Firewall maintenance"),
-    ("/workers/invite", {"name": "office"}, "runlane worker scan --invitation rli_"),
+    ("/workers/invite", {"name": "office", "hours": "2"}, "runlane worker scan --invitation rli_"),
     ("/workers/{worker_id}/drain", {}, "Drained"),
     ("/workers/{worker_id}/undrain", {}, "not Drained"),
     ("/workers/{worker_id}/revoke", {}, "– Revoked"),
