@@ -2,7 +2,7 @@
 
 from fastapi import Response
 
-from api.console.forms import Done, Field, Form, blame
+from api.console.forms import Done, Field, Form, blame, validate
 from api.console.pages.scope import load_network_field
 from api.console.routing import Context, action
 from api.imports.routes import start_import
@@ -21,7 +21,7 @@ class ImportForm(RequestModel):
 @action("/runs/import", Scope.INVENTORY_WRITE, "Import results")
 async def import_results(context: Context) -> Form:
     async def submit(body: ImportForm) -> Done:
-        query = ImportQuery(name=body.file[:100], network=body.network, create_targets=body.create_targets)
+        query = validate(ImportQuery, body.model_dump(exclude={"file"}) | {"name": body.file[:100]})
         with blame("file"):
             started = await start_import(context.access.principal, query, context.request, Response())
         return Done("Import started.", f"/runs/{started.run_id}")

@@ -127,10 +127,9 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
     )
 
     def describe_response(service: Service) -> Lines:
+        banner = None if service.product else service.banner
         protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
-        return Lines(
-            _SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or service.banner)))
-        )
+        return Lines(_SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or banner))))
 
     return [
         Column("Service", describe_response),
@@ -144,7 +143,9 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
 
 
 def _link_software(service: Service) -> Chips:
-    names = {name.lower(): name for name in (_product(service), *service.technologies) if name}
+    # The technologies already include those of the `Server` header.
+    product = _product(service) if service.product or not service.technologies else None
+    names = {name.lower(): name for name in (product, *service.technologies) if name}
     return Chips(
         [Link(name, with_query("/inventory/services", search=name[:200])) for name in names.values()]
     )
@@ -241,14 +242,16 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     scope = context.access.conn, context.access.workspace_id, [asset_id]
     is_excluded = asset_id in await find_excluded_assets(*scope)
     severities = SeverityCounts((await counts.count_open(*scope))[asset_id], f"/findings?asset={asset_id}")
+    findings, gallery = await _load_related(context, asset=asset_id)
     warning = Link("An exclusion covers this host, so its results may be out of date.", "/scope")
     blocks = [
         Notice(warning if is_excluded else None, "warn"),
         *await rescan_outcome(context, asset_id),
-        Facts(facts),
+        findings,
         table,
+        Facts(facts),
         await load_exposures(context, asset=asset_id),
-        *await _load_related(context, asset=asset_id),
+        gallery,
     ]
     return View(
         asset.value,
@@ -292,6 +295,7 @@ async def _get_asset(context: Context, asset_id: UUID) -> Asset:
 async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
     response = service.response
+    findings, gallery = await _load_related(context, asset=service.asset_id, port=[service.port])
     facts = {
         "Host": Link(service.host, f"/inventory/assets/{service.asset_id}"),
         "Address": service.address,
@@ -311,11 +315,12 @@ async def show_service(context: Context, service_id: UUID) -> View:
     }
     blocks = [
         Facts(facts),
+        findings,
         _describe_certificate(service.tls) if service.tls else None,
         Text("Banner", service.banner),
         Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
         await load_exposures(context, service=service_id),
-        *await _load_related(context, asset=service.asset_id, port=[service.port]),
+        gallery,
     ]
     return View(_endpoint(service), blocks, badges=[_presence(service.closed_at, service.stale_at)])
 
@@ -335,13 +340,11 @@ def _describe_certificate(tls: Mapping[str, object]) -> Facts:
 
 
 async def _load_related(context: Context, **filters: object) -> list[Block]:
-    findings = await rest.list_findings(
-        context.access, validate(FindingQuery, {**filters, "sort": "-severity", "limit": 20})
-    )
+    findings = await rest.list_findings(context.access, validate(FindingQuery, {**filters, "limit": 10}))
     screenshots = await rest.list_screenshots(context.access, validate(ScopeQuery, {**filters, "limit": 3}))
     more = Link("All findings", with_query("/findings", **filters))
     return [
-        Table(findings.items, FINDING_COLUMNS, title="Findings", more=more),
+        Table(findings.items, FINDING_COLUMNS, title="Open findings", more=more),
         Gallery([_thumbnail(each) for each in screenshots.items]),
     ]
 

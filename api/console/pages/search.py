@@ -67,5 +67,7 @@ async def search(context: Context) -> View:
     )
     # A search can read whole tables, which is too costly to repeat on every event.
     return View(
-        "Search", [Filters(SearchQuery, ["q"], {"q": "Search for"}), *(tables or [hint])], is_live=False
+        "Search",
+        [Filters(SearchQuery, ["q"], {"q": "Search for"}), *tables, None if tables else hint],
+        is_live=False,
     )

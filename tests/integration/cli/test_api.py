@@ -154,15 +154,15 @@ async def test_workspace_and_key_made_by_an_operator_work(terminal: Terminal) ->
     ("hosts", "expected"),
     [("a", "a.test"), ("abc", "a.test, b.test, c.test"), ("abcde", "a.test, b.test, c.test and more")],
 )
-async def test_temporal_summary_names_the_run_and_targets(
+async def test_temporal_summary_names_the_definition_and_targets(
     terminal: Terminal, pool: Pool, hosts: str, expected: str
 ) -> None:
     await terminal.run("target", "create", *(f"{host}.test" for host in hosts))
-    await terminal.run("run", "start", "--name=weekly", *(f"--target={host}.test" for host in hosts))
+    await terminal.run("run", "start", *(f"--target={host}.test" for host in hosts))
 
     async with pool.acquire() as conn:
         [run] = await conn.fetch("SELECT workspace_id, id FROM job_histories")
-        assert await run_summary(conn, run["workspace_id"], run["id"]) == f"weekly: {expected}"
+        assert await run_summary(conn, run["workspace_id"], run["id"]) == f"domain_discovery: {expected}"
 
 
 TARGET_COMMANDS = (
