@@ -160,7 +160,9 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     ]
     table = Table(deliveries.items, columns, title="Deliveries", empty="Nothing has been sent yet.")
     verbs = (
-        ("test", "events", "disable", "delete") if integration.status == "active" else ("enable", "delete")
+        ("test", "edit", "events", "disable", "delete")
+        if integration.status == "active"
+        else ("enable", "edit", "delete")
     )
     actions = [f"/integrations/{integration_id}/{verb}" for verb in verbs]
     return View(
@@ -240,6 +242,28 @@ async def create_integration(context: Context, kind: str) -> Form:
     return Form(f"Enter the {_kind_label(kind)} settings.", submit, model=IntegrationForm, fields=fields)
 
 
+@action("/integrations/{integration_id:uuid}/edit", Scope.INTEGRATIONS_WRITE, "Edit")
+async def edit_integration(context: Context, integration_id: UUID) -> Form:
+    response = Response()
+    integration = await rest.get_integration(context.access, integration_id, response)
+    fields, other_config = [Field("name", default=integration.name)], dict(integration.config)
+    for field in _SETTINGS[integration.kind]:
+        current = other_config.pop(field.name.removeprefix("config_"), None)
+        fields.append(replace(field, default=current, is_required=field.name not in _OPTIONAL))
+
+    async def submit(body: IntegrationForm) -> None:
+        new = body.to_request(integration.kind)
+        # The form has no fields for a webhook's secret headers, so it must not erase them.
+        secrets = None if integration.kind is IntegrationKind.WEBHOOK else new.secrets
+        patch = IntegrationPatch(name=new.name, config=other_config | new.config, secrets=secrets)
+        await rest.update_integration(
+            context.access, context.resources, integration_id, patch, response, response.headers["ETag"]
+        )
+
+    text = "Credentials cannot be read back, so enter them again."
+    return Form(text, submit, "Integration saved.", model=IntegrationForm, fields=fields, button="Save")
+
+
 @action("/integrations/{integration_id:uuid}/events", Scope.INTEGRATIONS_WRITE, "Choose events")
 async def choose_events(context: Context, integration_id: UUID) -> Form:
     response = Response()
@@ -254,7 +278,9 @@ async def choose_events(context: Context, integration_id: UUID) -> Form:
         )
 
     kind = integration.kind
-    choices = {name: name for name in sorted(LEAVES) if is_selected(kind, [name], name)}
+    choices = {
+        name: humanize(name.replace(".", " ")) for name in sorted(LEAVES) if is_selected(kind, [name], name)
+    }
     fields = [
         _preset_field(kind, "A preset replaces the choices below."),
         Field("min_severity", "Minimum severity", default=integration.min_severity),

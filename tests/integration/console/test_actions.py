@@ -148,6 +148,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         {"name": "e", "config_host": "example.com", "config_sender": MEMBER, "config_recipients": MEMBER},
         "Kind Email",
     ),
+    ("/integrations/{integration_id}/edit", {"config_url": "https://example.com/new"}, "example.com/new"),
     ("/integrations/{integration_id}/events", {"preset": "new-hosts"}, "New hosts and open ports"),
     ("/integrations/{integration_id}/events", {"events": "job.failed"}, "Events job.failed"),
     ("/integrations/new/github", {"name": "g", "config_repository": "a/b", "secrets_token": "t"}, "a/b"),
@@ -235,9 +236,9 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
         ("/keys/new", {"name": "k", "scopes": "runs:read", "days": "0"}, "days"),
         ("/integrations/new/webhook", {"name": "w", "config_url": "ftp://x"}, "config_url"),
         (
-            "/integrations/new/webhook",
-            {"name": "w", "config_url": "https://example.com", "events": "x"},
-            "events",
+            "/integrations/new/email",
+            {"name": "e", "config_host": "example.com", "config_sender": "x", "config_recipients": MEMBER},
+            "config_sender",
         ),
     ]:
         response = await console.submit(path, values)
@@ -298,3 +299,13 @@ async def test_audit_export_is_filtered_escaped_bounded_and_audited(
         assert (exported["actor"], exported["data"]["events"]) == ("=1+1", 2)
         monkeypatch.setattr("runlane.workspaces.audit_trail.MAX_EXPORT_EVENTS", 2)
         assert "shorter period" in text_of(await client.submit("/audit/export"))
+
+
+async def test_edit_keeps_the_settings_that_the_form_lacks(caller: Caller, console: ConsoleClient) -> None:
+    config = {"repository": "a/b", "labels": ["security"]}
+    github = {"kind": "github", "name": "g", "config": config, "secrets": {"token": "t"}}
+    path = f"/integrations/{(await caller.http.post('/v1/integrations', json=github)).json()['id']}"
+
+    await console.submit(f"{path}/edit", {"config_repository": "a/c", "secrets_token": "t"})
+
+    assert (await caller.http.get(f"/v1{path}")).json()["config"] == config | {"repository": "a/c"}

@@ -196,7 +196,7 @@ async def test_session_from_anothers_link_is_audited_under_both_names(
     async with anonymous(api) as impostor:
         await follow(impostor, await eve.submit(f"{await path_of(api, RAY)}/link"))
         await create_key(impostor)
-        assert f"{RAY} {EVE}" in text_of(await impostor.open("/account"))
+        assert f"This one {EVE}" in text_of(await impostor.open("/account"))
     await run_lanes(api)
     log = text_of(await eve.open(f"/audit?actor={EVE}"))
     assert f"member.sign_in {RAY} via {EVE}" in log
