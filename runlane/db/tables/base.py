@@ -65,7 +65,7 @@ def created_at() -> Column[Any]:
 
 def path_column(name: str, suffix_sql: str = "") -> Column[Any]:
     """Declare a column that is generated from a row's network and value; see `runlane.db.containment`."""
-    path = f"CASE WHEN deleted_at IS NULL THEN runlane_path(network_id, value) END{suffix_sql}"
+    path = f"CASE WHEN deleted_at IS NULL THEN runlane_path(network_id, value) ELSE NULL END{suffix_sql}"
     return Column(name, Text(collation="C"), Computed(path, persisted=True))
 
 
