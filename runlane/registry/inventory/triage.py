@@ -51,7 +51,7 @@ IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}
 """The SQL condition for an open finding. Prefix it with the table alias."""
 
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
-TODAY: Final = cast(func.timezone(query.inline("UTC"), func.now()), Date)
+TODAY: Final = cast(func.timezone(query.inline("UTC"), func.statement_timestamp()), Date)
 ASSIGNEE: Final = (
     select(members.c.subject)
     .where(
@@ -194,12 +194,13 @@ async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[
 
 _EXPIRE: Final = """
 UPDATE vulnerabilities v SET accepted_until = NULL, triage = NULL, (status, resolved_at) = (
-  SELECT CASE WHEN is_gone THEN 'resolved' ELSE 'open' END, CASE WHEN is_gone THEN now() END
+  SELECT CASE WHEN is_gone THEN 'resolved' ELSE 'open' END, CASE WHEN is_gone THEN statement_timestamp() END
   FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
     LATERAL (SELECT v.verdict = 'fixed' OR v.last_seen < GREATEST(a.gone_at, s.closed_at) AS is_gone) g
   WHERE a.id = v.asset_id)
 WHERE v.id = ANY($1::uuid[])
-RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, resolved_at, now() AS at
+RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, resolved_at,
+          statement_timestamp() AS at
 """
 
 
