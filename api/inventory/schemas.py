@@ -234,6 +234,7 @@ class FindingGroup(ResponseModel):
 
     key: str = Field(description="Pass as `group` to list or triage these findings.")
     title: str
+    severity: Severity = Field(description="The highest severity in the group.")
     findings: int
     exploited: int
     overdue: int

@@ -138,7 +138,7 @@ def print_report(report: Json) -> None:
     changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
     for heading, rows, columns in (
         ("Services", _group_equal(services, SERVICE_COLUMNS, "host"), SERVICE_COLUMNS),
-        ("Findings", _group_equal(_group_upgrades(findings), _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
+        ("Findings", _group_equal(_group_upgrades(report), _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
         ("Changes since the last scan", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
     ):
         if rows:
@@ -168,17 +168,19 @@ def print_report(report: Json) -> None:
         print(f"warning: {escape_controls(warning)}")
 
 
-def _group_upgrades(findings: Sequence[Json]) -> list[Json]:
+def _group_upgrades(report: Json) -> list[Json]:
     """Replace the exposures that one upgrade of a service closes with one row."""
     groups: dict[object, list[Json]] = defaultdict(list)
-    for row in findings:
+    severities = list(get_field(report, "severities", Json))
+    for row in get_field(report, "findings", list[Json]):
         groups[(row["upgrade"], row["location"]) if row["upgrade"] else row["id"]].append(row)
     shown = []
     for rows in groups.values():
         first, exploited = rows[0], sum(bool(row["is_exploited"]) for row in rows)
         verb = "may close" if first["verdict"] == "possible" else "closes"
         name = f"{first['upgrade']}: {verb} {len(rows)}" + (f", {exploited} exploited" if exploited else "")
-        shown.append(first | {"name": name} if first["upgrade"] else first)
+        severity = min((str(row["severity"]) for row in rows), key=severities.index)
+        shown.append(first | {"name": name, "severity": severity} if first["upgrade"] else first)
     return shown
 
 

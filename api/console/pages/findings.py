@@ -179,7 +179,7 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
         ]
 
     columns = [
-        Column("Severity", lambda group: Severity(group.worst.severity), "xs"),
+        Column("Severity", lambda group: Severity(group.severity), "xs"),
         Column("Check or upgrade", describe),
         Column("Findings", "findings", "xs"),
         Column("Notes", notes, "m"),

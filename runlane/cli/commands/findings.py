@@ -69,7 +69,7 @@ _FILTERS: Final[dict[str, object]] = {
     "search": Annotated[str | None, typer.Option(help="Filter by part of a host, URL, name or CVE ID.")],
 }
 _GROUPS: Final = (
-    Column("SEVERITY", "worst.severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
+    Column("SEVERITY", "severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
     Column("EXPLOITED", "exploited"), Column("OVERDUE", "overdue"), Column("EXAMPLE", "worst.location"),
 )  # fmt: skip
 _FINDING_SECTIONS: Final = ("evidence", "description", "reproduction", "remediation")

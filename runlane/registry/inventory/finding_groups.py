@@ -55,6 +55,7 @@ class FindingCounts:
 @dataclass(frozen=True, slots=True)
 class _GroupTotals:
     key: str
+    max_rank: int
     findings: int
     exploited: int
     overdue: int
@@ -67,6 +68,11 @@ class GroupRow(_GroupTotals):
     """The matching findings of one check, or the exposures that one upgrade closes."""
 
     worst: FindingRow
+
+    @property
+    def severity(self) -> str:
+        """The highest severity. `worst` has a lower one if only that finding is exploited."""
+        return list(RecordSeverity)[self.max_rank - 1].value
 
     @property
     def title(self) -> str:
@@ -135,6 +141,7 @@ async def list_groups(
     # Counts that cancel each other out must not decide a group's risk.
     by_risk = (
         select(source.c.group_key, source.c.risk, *(each.label(name) for name, each in sums.items()))
+        .add_columns(func.max(source.c.severity_rank).label("rank"))
         .where(*facet_conditions(source, workspace_id, filters).values())
         .group_by(source.c.group_key, source.c.risk)
         .having(total > 0)
@@ -145,6 +152,7 @@ async def list_groups(
         .add_columns(
             *(cast(func.coalesce(func.sum(by_risk.c[name]), 0), Integer).label(name) for name in sums)
         )
+        .add_columns(func.max(by_risk.c.rank).label("max_rank"))
         .group_by(by_risk.c.group_key)
         .subquery()
     )

@@ -96,6 +96,7 @@ async def test_queue_is_ordered_by_risk_and_grouped_by_check_or_upgrade(queue: Q
         (each["title"], each["findings"], each["exploited"]) for each in first["items"] + rest["items"]
     ] == [(UPGRADE, 3, 1), ("env", 2, 0), ("hsts", 1, 0), ("Upgrade Exim", 1, 1)]
     assert first["items"][0]["worst"]["check_id"] == "exploited"
+    assert first["items"][0]["severity"] == "high"
 
 
 async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> None:
@@ -275,7 +276,7 @@ async def test_report_opens_with_a_summary(queue: Queue) -> None:
         "6 open findings on 2 hosts, 5 of them critical or high. Attackers are known to exploit 1.",
         "The oldest was found 40 days ago.",
         "6 new and 1 resolved, from 1 open before.",
-        f"{UPGRADE} closes 3 Exploited",
+        f"high {UPGRADE} closes 3 Exploited",
         "Worst hosts app.lab.test 1 critical 2 high 1 medium shop.lab.test",
         "What was checked No completed checks are on record.",
     ):
