@@ -171,8 +171,9 @@ def test_every_process_gets_its_required_settings(compose: Compose) -> None:
 
 def test_scan_worker_gets_every_setting_that_it_reads(compose: Compose) -> None:
     # These functions turn `Settings` into the scan worker's own configuration.
-    readers = (processes._load, processes._run_scan, processes._container_settings, processes._open_engine)
-    read = set(re.findall(r"\bsettings\.(\w+)", "".join(map(inspect.getsource, readers))))
+    readers = ("_load", "_run_scan", "_container_settings", "_open_engine")
+    source = "".join(inspect.getsource(getattr(processes, name)) for name in readers)
+    read = set(re.findall(r"\bsettings\.(\w+)", source))
     for name in read - Settings.model_fields.keys():
         read |= set(re.findall(r"self\.(\w+)", inspect.getsource(getattr(Settings, name).fget)))
     fields = read & Settings.model_fields.keys() - {"state_dir"}
