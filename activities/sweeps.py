@@ -30,6 +30,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.integrations import deliveries
 from runlane.knowledge import maintenance as knowledge
+from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
@@ -132,6 +133,7 @@ class SweepActivities:
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
+            SweepPart.FEEDS: self._update_feeds,
             SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
         }
 
@@ -193,6 +195,11 @@ class SweepActivities:
     async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
         """Apply `action` to each workspace's knowledge base, using one transaction per workspace."""
         return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
+
+    async def _update_feeds(self, _cursor: str) -> SweepPartResult:
+        async with self._pool.acquire() as conn, conn.transaction():
+            queued = await feeds.request_due(conn)
+        return SweepPartResult(queued, queued)
 
     async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
         async with self._pool.acquire() as conn, conn.transaction():

@@ -60,7 +60,6 @@ LISTS: Final = {
         )
     },
     "/findings?sort=-created_at": "-created_at",
-    "/exposures": "-priority",
     "/inventory": "-created_at",
     "/inventory?sort=value": "value",
     "/inventory/services": "-created_at",
@@ -128,8 +127,6 @@ SELECT workspace, first, id, id, 'finding', true, at, jsonb_build_object('severi
 INSERT INTO screenshots (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256, width,
                          height, observed_at)
 SELECT workspace, first, id, id, 'https://' || host, host, 1, digest, 1, 1, at FROM rows;
-INSERT INTO exposures (workspace_id, service_id, subject, product, version, verdict, severity, title, sources)
-SELECT workspace, id, 'CVE-2099-' || n, 'nginx', '1.0', 'affected', severity, 'Advisory', '[]' FROM rows;
 INSERT INTO knowledge_subjects (workspace_id, subject, title, needs_article)
 SELECT workspace, 'CVE-2099-' || n, 'Advisory', false FROM rows;
 INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state, is_pending)

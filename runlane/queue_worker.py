@@ -18,6 +18,7 @@ from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.knowledge import worker as knowledge
+from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.settings import Settings
 from runlane.work import applications
 from runlane.work.claims import PLANNER_SETTINGS, find_lanes
@@ -43,6 +44,7 @@ def build_functions(settings: Settings) -> WorkerFunctions:
         settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
     )
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
+    FeedLoader(settings.state_dir / "feed-downloads", policy, settings.outbound_ca_file).register(functions)
     return functions
 
 

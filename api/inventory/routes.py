@@ -31,6 +31,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, Unavailable
+from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
 from runlane.registry.inventory import deletion, finding_groups, queries, triage
 from runlane.storage import CorruptObject
@@ -91,9 +92,9 @@ async def get_service(
     access: ReadInventory, service_id: Annotated[UUID, Path(description="The service's ID.")]
 ) -> ServiceDetail:
     """Get a service with its certificate and its latest HTTP headers, redirects and favicon hash."""
-    return ServiceDetail.model_validate(
-        await queries.get_service(access.conn, access.workspace_id, service_id)
-    )
+    service = await queries.get_service(access.conn, access.workspace_id, service_id)
+    coverage = await describe_service(access.conn, access.workspace_id, service_id)
+    return ServiceDetail.model_validate(service).model_copy(update={"advisory_coverage": coverage})
 
 
 @router.get("/urls", responses=problems(NotFound))

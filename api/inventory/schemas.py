@@ -160,6 +160,7 @@ class ServiceDetail(Service):
     """A service with its latest HTTP response."""
 
     response: HttpResponse | None
+    advisory_coverage: list[str] = Field([], description="What its products were matched with, in words.")
 
 
 class Url(_AssetEntry):

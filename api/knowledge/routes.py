@@ -1,4 +1,4 @@
-"""Routes for the advisory knowledge base and for exposures (services that run a vulnerable version)."""
+"""Routes for the advisory knowledge base."""
 
 from typing import Annotated, Final
 from uuid import UUID
@@ -8,7 +8,6 @@ from fastapi import Depends, Path, Query, Request
 from api.dependencies import (
     Access,
     AppResources,
-    ReadInventory,
     ReadKnowledge,
     WriteKnowledge,
     caller_with,
@@ -17,8 +16,6 @@ from api.dependencies import (
 )
 from api.knowledge.schemas import (
     ClaimQuery,
-    Exposure,
-    ExposureQuery,
     KnowledgePack,
     KnowledgeSettingsRequest,
     PatchRequest,
@@ -34,7 +31,7 @@ from api.routers import create_router
 from api.schemas import Name, PageOf, ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
-from runlane.knowledge import exposures, patches, queries, service
+from runlane.knowledge import patches, queries, service
 from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.queries import (
     ArticleRow,
@@ -68,13 +65,6 @@ async def _require_writer(principal: Annotated[Principal, caller_with(Scope.KNOW
 async def store_source(access: Access, new: NewSource) -> SourceRow:
     source_id = await service.add_source(await _lock(access), new, access.audit_context(None))
     return await get_source(access, source_id)
-
-
-@router.get("/exposures")
-async def list_exposures(access: ReadInventory, query: Annotated[ExposureQuery, Query()]) -> PageOf[Exposure]:
-    """List services that run a vulnerable version. Sort by `priority`, `severity`, `opened_at` or `host`."""
-    page = await exposures.list_exposures(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Exposure].model_validate(page)
 
 
 @router.get("/knowledge")

@@ -1,6 +1,5 @@
-"""Request and response models for the advisory knowledge base and for exposures (vulnerable services)."""
+"""Request and response models for the advisory knowledge base."""
 
-from datetime import datetime
 from typing import Annotated, Literal
 from uuid import UUID
 
@@ -8,7 +7,6 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
-from runlane.knowledge.exposures import ExposureFilter, ExposureSource, Verdict
 from runlane.knowledge.model import ClaimStatus, IngestMode, SourceRank, SourceStatus
 from runlane.knowledge.pack import MAX_PACK_BYTES
 from runlane.knowledge.patches import Patch
@@ -85,53 +83,3 @@ class SearchQuery(RequestModel):
 
     q: Name = Field(description="Words or an ID such as CVE-2024-7347.")
     limit: int = Field(10, ge=1, le=50, description="Maximum number of subjects, and of passages.")
-
-
-class ExposureQuery(PageQuery):
-    """Filters and pagination for listing exposures (services that run a vulnerable version)."""
-
-    target: UUID | None = Field(None, description="Only this target's services.")
-    asset: UUID | None = None
-    service: UUID | None = None
-    run: UUID | None = Field(None, description="Only the services of this run's targets.")
-    host: Uri | None = None
-    subject: Name | None = Field(None, description="An advisory's ID, such as CVE-2024-7347.")
-    product: Name | None = Field(None, description="A product's name in the pack, such as apache-httpd.")
-    verdict: Verdict | None = None
-    exploitation: Literal["none", "poc", "active"] | None = None
-    severity: list[Literal["none", "low", "medium", "high", "critical"]] = Field([], max_length=5)
-    include_closed: bool = False
-
-    @property
-    def filters(self) -> ExposureFilter:
-        names = {"host", "subject", "product", "verdict", "exploitation", "severity", "include_closed"}
-        return ExposureFilter(
-            self.target, self.asset, self.service, self.run, **self.model_dump(include=names)
-        )
-
-
-class Exposure(ResponseModel):
-    """A scanned service whose software version a security advisory lists as vulnerable.
-
-    Only version numbers are compared, so the service may already have a backported fix.
-    """
-
-    id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID
-    host: str
-    port: int
-    product: str
-    version: str
-    subject: str = Field(description="The advisory's ID.")
-    title: str
-    verdict: Verdict = Field(description="`disputed` if only some sources list the version.")
-    severity: str | None
-    exploitation: str | None
-    fixed_in: str | None = Field(description="The nearest later version with a fix.")
-    is_confirmed: bool = Field(description="Whether an open finding on the service names the same CVE.")
-    publishers: list[str] = Field(description="Those that list the version as affected.")
-    sources: list[ExposureSource]
-    opened_at: datetime
-    closed_at: datetime | None

@@ -23,7 +23,6 @@ from runlane.cli.commands import (
     definitions,
     events,
     exclusions,
-    exposures,
     findings,
     groups,
     imports,
@@ -102,7 +101,7 @@ app.add_typer(events.app, name="event")
 app.add_typer(dead_letters.app, name="dlq")
 app.add_typer(lanes.app, name="lane")
 app.add_typer(knowledge.app, name="knowledge")
-app.add_typer(exposures.app, name="exposure")
+app.add_typer(findings.exposure_app, name="exposure")
 app.add_typer(work.app, name="work")
 app.command("sign-in")(keys.sign_in)
 app.add_typer(members.app, name="member")

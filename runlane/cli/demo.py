@@ -35,7 +35,7 @@ from runlane.registry.lifecycle.states import RUNS, RunStatus
 POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0
 DRAIN_TIMEOUT_S: Final = 15.0
-SHOWN_EVENTS: Final = ("asset.discovered", "vulnerability.detected", "exposure.opened")
+SHOWN_EVENTS: Final = ("asset.discovered", "vulnerability.detected")
 DEFAULT_SETTINGS: Final = {"RUNLANE_DISPATCH_MIN_BATCH_SIZE": "5"}
 """The lab has so few hosts that each job would otherwise be a batch of its own."""
 
@@ -160,8 +160,9 @@ class _Demo:
         seconds = time.monotonic() - started_at
         self.found = await asyncio.to_thread(read_inventory, self._client, self.manifest)
         difference = compare(self.manifest, self.found)
-        exposures, items = await self._list("/v1/exposures"), await self._list("/v1/work-items")
-        exposed = {"{subject} on {host}:{port}".format_map(each) for each in exposures}
+        exposures = [each for each in await self._list("/v1/findings") if each["verdict"]]
+        items = await self._list("/v1/work-items")
+        exposed = {"{check_id} on {host}:{port}".format_map(each) for each in exposures}
         return DemoResult(
             run_id=run_id,
             status=str(state["status"]),
@@ -226,10 +227,11 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     note(f"  {', '.join(f'{result.events.get(name, 0)} {name}' for name in SHOWN_EVENTS)}")
     note(f"Work queue: {sum(result.work_items.values())} items of {len(result.work_items)} kinds. Exposures:")
     for exposure in result.exposures:
-        sources = ", ".join(get_field(exposure, "publishers", list[str]))
-        exploited = ", exploited" if exposure["exploitation"] == "active" else ""
+        sources = ", ".join(str(each["publisher"]) for each in get_field(exposure, "sources", list[Json]))
+        exploited = ", exploited" if exposure["is_exploited"] else ""
         note(
-            "  {host}:{port} runs {product} {version}: {subject}, {severity}".format_map(exposure) + exploited
+            "  {host}:{port} runs {product} {version}: {check_id}, {verdict}, {severity}".format_map(exposure)
+            + exploited
         )
         note(f"    fixed in {exposure['fixed_in']}; sources: {sources}")
     for each in result.missing:

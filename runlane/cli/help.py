@@ -70,6 +70,8 @@ finding assign ana@example.com --all --host shop.example.test --due 2030-01-31
 finding due 2030-01-31 FINDING_ID
 finding severity low FINDING_ID --reason 'Internal only'
 finding comment 'Patch scheduled' FINDING_ID
+knowledge sync --from feeds/
+knowledge feeds
 exposure list --target lab.test --exploited
 finding triage false_positive FINDING_ID --reason 'Test page'
 finding retest FINDING_ID

@@ -62,7 +62,7 @@ def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
             inventory.web.add(web_key(str(service["url"]), get_field(service, "status", int)))
     for url in client.items("/v1/urls", query):
         inventory.urls.add(url_key(str(url["url"])))
-    for finding in client.items("/v1/findings", query):
+    for finding in client.items("/v1/findings", {**query, "kind": "finding"}):
         inventory.findings.add(finding_key(str(finding["check_id"]), str(finding["location"])))
     if manifest.screenshots:
         for screenshot in client.items("/v1/screenshots", query):

@@ -26,12 +26,6 @@ SERVICE_COLUMNS: Final = (
     Column("PRODUCT", "product"), Column("VERSION", "version"), Column("TECHNOLOGIES", "technologies"),
     Column("TITLE", "title"),
 )  # fmt: skip
-EXPOSURE_COLUMNS: Final = (
-    Column("HOST", "host"), Column("PORT", "port"), Column("PRODUCT", "product"),
-    Column("VERSION", "version"), Column("ID", "subject"), Column("SEVERITY", "severity"),
-    Column("EXPLOITED", "exploitation"), Column("VERDICT", "verdict"), Column("FIX", "fixed_in"),
-    Column("SOURCES", "publishers"),
-)  # fmt: skip
 _FINDING_COLUMNS: Final = (
     Column("SEVERITY", "severity"), Column("FINDING", "name"), Column("LOCATION", "location"),
 )  # fmt: skip
@@ -160,6 +154,7 @@ def print_report(report: Json) -> None:
                 f"{_count(len(exposures), 'exposure')} to known vulnerabilities. Services were matched with "
                 "advisories by software version, and were not tested."
             )
+        print(*map(escape_controls, get_field(report, "coverage", list[str])), sep="\n")
         if not changes:
             print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
     if suppressed := get_field(report, "suppressed", list[Json]):

@@ -64,26 +64,30 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
         note(f"Wrote {', '.join(map(str, request.reports))}.")
     elif report["findings"] and not as_json:
         note("To get each finding's evidence and how to fix it, add --report report.html.")
-    return exit_code(report, request.failing_severities)
+    return exit_code(report, request.fail_on)
 
 
-def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
+def exit_code(report: Json, fail_on: Sequence[str]) -> ExitCode:
     """Return the exit code of `runlane scan` for a run's report.
 
     The first code that applies is returned:
 
     - `RUN_CANCELLED`: The run was cancelled.
     - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
-    - `CHECK_FAILED`: A finding has one of the `failing_severities`.
+    - `CHECK_FAILED`: A finding matches `fail_on`.
     - `OK`: None of the above applies.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     if get_field(report, "summary", Json)["warning"]:
         return ExitCode.RUN_FAILED
-    counts = get_field(report, "severities", dict[str, int])
-    if matches := sum(counts[severity] for severity in failing_severities):
-        note(f"Findings of severity {failing_severities[0]} or higher (the --fail-on threshold): {matches}.")
+    matches = sum(
+        each["severity"] in fail_on or ("exploited" in fail_on and bool(each["is_exploited"]))
+        for each in get_field(report, "findings", list[Json])
+        if each["verdict"] != "possible" or "possible" in fail_on
+    )
+    if matches:
+        note(f"Findings that match --fail-on ({', '.join(fail_on)}): {matches}.")
         return ExitCode.CHECK_FAILED
     return ExitCode.OK
 

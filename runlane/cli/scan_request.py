@@ -49,7 +49,7 @@ class ScanRequest:
     scope: Json
     """The fields `exclude`, `rate_per_s` and `exact` of the request that starts the run."""
     reports: Mapping[Path, ReportFormat]
-    failing_severities: Sequence[str]
+    fail_on: Sequence[str]  # Severities, `exploited` and `possible`.
 
     @property
     def destinations(self) -> list[str]:
@@ -127,7 +127,7 @@ def parse_request(  # One argument per option of the command.
         config=config,
         scope={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
         reports={path: infer_format(path) for path in reports},
-        failing_severities=() if fail_on is None else _severities_from(fail_on),
+        fail_on=() if fail_on is None else _parse_fail_on(fail_on),
     )
 
 
@@ -273,11 +273,16 @@ def _parse_network(text: str) -> str:
     raise _usage(f"Invalid --allow {text!r}. Use a CIDR without host bits, such as {example}.")
 
 
-def _severities_from(threshold: str) -> list[str]:
+def _parse_fail_on(text: str) -> list[str]:
     names = [severity.value for severity in RecordSeverity]
-    if threshold.lower() not in names:
-        raise _usage(f"Invalid --fail-on {threshold!r}. Use one of: {', '.join(names)}.")
-    return names[names.index(threshold.lower()) :]
+    words = {word.strip() for word in text.lower().split(",")}
+    if words == {"possible"} or not words <= {*names, "exploited", "possible"}:
+        raise _usage(
+            f"Invalid --fail-on {text!r}. Use one or more of: {', '.join(names)}, exploited. "
+            "Add ',possible' to include possible exposures."
+        )
+    lowest = min(map(names.index, words.intersection(names)), default=len(names))
+    return [*names[lowest:], *sorted(words.difference(names))]
 
 
 def _usage(message: str) -> CommandError:

@@ -37,7 +37,6 @@ class _Catalog(Branch):
     project: Final = automation.ProjectEvents()
     statistic: Final = automation.StatisticEvents()
     work_item: Final = work.WorkItemEvents()
-    exposure: Final = knowledge.ExposureEvents()
     knowledge: Final = knowledge.KnowledgeEvents()
     notification: Final = delivery.NotificationEvents()
     integration: Final = delivery.IntegrationEvents()

@@ -44,7 +44,7 @@ def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
     severity of its event type.
     """
     severity = data.get("severity")
-    if event_type.startswith(("vulnerability.", "exposure.")) and severity in get_args(FindingSeverity):
+    if event_type.startswith("vulnerability.") and severity in get_args(FindingSeverity):
         return Severity(str(severity))
     policy = EVENT_POLICY.get(event_type)
     return policy.severity if policy else Severity.NONE

@@ -40,11 +40,11 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.PROJECTION: frozenset({"target", "asset", "vulnerability", "job", "scan", "workflow", "statistic"}),
     Lane.NOTIFICATIONS: frozenset(
         {"target", "asset", "vulnerability", "network", "job", "scan", "workflow", "project"}
-        | {"worker", "integration", "dead_letter", "work_item", "exposure"}
+        | {"worker", "integration", "dead_letter", "work_item"}
     ),
     Lane.INTEGRATIONS: frozenset(
         {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
-        | {"work_item", "exposure"}
+        | {"work_item"}
     ),
     Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
 }

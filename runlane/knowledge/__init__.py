@@ -2,7 +2,10 @@
 
 `handlers` is the entry point. It parses documents in handler processes, using `readers`, `renderers` and
 `extraction`. The queue worker stores the results through `ingestion`, `claims`, `truth`, `patches`, `wiki`
-and `maintenance`. The API uses `service`, `queries` and `exposures`.
+and `maintenance`. The API uses `service`, `queries` and `coverage`.
+
+Public data takes a shorter path, through `feeds`. `exposures` compares both with each service's `software`,
+by the rules in `matching`.
 
 Terms:
     subject: The topic of a fact, such as a CVE.

@@ -124,6 +124,9 @@ async def activate(
     )
     written = await _write_claims(session, source, doc, bundles)
     changed.update(written)
+    if doc.is_withdrawn:  # A CVE's rejection also overrides what other documents say about it.
+        is_rejected = slots.c.subject == (doc.lineage or "").removeprefix("cve/")
+        changed.update(slot.id for slot in await session.find(slots, Slot, is_rejected))
 
     payload = DocumentCommitted(
         source_id=source.id,

@@ -95,6 +95,14 @@ async def find_displaced_sources(session: Session, source_id: UUID) -> list[Sour
     return await session.find(sources, Source, sources.c.id != source_id, sources.c.doc_id.in_(displaced))
 
 
+async def find_rejected(session: Session) -> set[str]:
+    """Return the IDs of the CVEs whose records are rejected."""
+    statement = select(docs.c.lineage).where(
+        session.owns(docs), docs.c.is_current, docs.c.is_withdrawn, docs.c.format == DocumentFormat.CVE
+    )
+    return {lineage.removeprefix("cve/") for lineage in await query.fetch_values(session.conn, statement)}
+
+
 async def update_document(session: Session, doc_id: UUID, **values: object) -> None:
     await session.update(docs, docs.c.id == doc_id, **values)
 

@@ -50,6 +50,16 @@ async def network_deadline(peer: str, timeout_s: float) -> AsyncIterator[None]:
         ) from None
 
 
+def require_success(response: httpx2.Response, peer: str) -> None:
+    """Raise `TransientError` for the statuses 408, 429 and 5xx, and `PermanentError` for others but 200."""
+    status, retry_after = response.status_code, response.headers.get("retry-after", "")
+    if status in (408, 429) or status >= 500:
+        delay = timedelta(seconds=int(retry_after[:6]) if retry_after.isdecimal() else 0)
+        raise TransientError(f"{peer} returned HTTP {status}.", code=_CODE, delay=delay)
+    if status != 200:
+        raise PermanentError(f"{peer} returned HTTP {status}. Check the URL and access rights.", code=_CODE)
+
+
 async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> bytes:
     """Read the body of a streamed response.
 
@@ -57,12 +67,7 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
         TransientError: The status is 408, 429 or 5xx.
         PermanentError: It is any other status but 200, or the body is too large or badly compressed.
     """
-    status, retry_after = response.status_code, response.headers.get("retry-after", "")
-    if status in (408, 429) or status >= 500:
-        delay = timedelta(seconds=int(retry_after[:6]) if retry_after.isdecimal() else 0)
-        raise TransientError(f"{peer} returned HTTP {status}.", code=_CODE, delay=delay)
-    if status != 200:
-        raise PermanentError(f"{peer} returned HTTP {status}. Check the URL and access rights.", code=_CODE)
+    require_success(response, peer)
     body = bytearray()
     async for chunk in response.aiter_raw():
         body += chunk
@@ -80,17 +85,28 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
 
 
 async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
-    """Download a document. A redirect is followed only if `policy` allows its destination.
+    """Download a document. See `read_body` for the errors."""
+    async with open_url(url, policy, ca_file) as response:
+        return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
 
-    See `read_body` for the errors.
-    """
+
+@asynccontextmanager
+async def open_url(
+    url: str,
+    policy: EgressPolicy,
+    ca_file: str,
+    peer: str = "The server",
+    timeout_s: float = DOWNLOAD_TIMEOUT_S,
+) -> AsyncIterator[httpx2.Response]:
+    """Stream the response to a GET. A redirect is followed only if `policy` allows its destination."""
     try:
-        async with network_deadline("The server", DOWNLOAD_TIMEOUT_S), open_client(policy, ca_file) as client:
+        async with network_deadline(peer, timeout_s), open_client(policy, ca_file) as client:
             for _ in range(MAX_REDIRECTS + 1):
                 policy.validate_url(url)
                 async with client.stream("GET", url, timeout=httpx2.Timeout(60, connect=10)) as response:
                     if not response.has_redirect_location:
-                        return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
+                        yield response
+                        return
                     url = urldefrag(urljoin(url, response.headers["location"])).url
     except (ForbiddenEndpoint, DeliveryRejected) as error:
         raise PermanentError(f"Downloading this URL is not allowed. {error}", code="knowledge.uri") from None

@@ -1,385 +1,408 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Exposures: scanned services that run a software version that an advisory lists as vulnerable.
+"""Exposures: findings that come from comparing a service's software version with advisories.
 
-Exposures are updated when an advisory changes, at the end of each scan run, and periodically. They are stored
-separately from the vulnerabilities that scanners confirm (findings), because a version number is weak
-evidence. For example, the service may have a backported fix.
+Each is a row of `vulnerabilities` that has a `verdict`. They are updated when advisories change, at the end
+of each scan run, and periodically.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Final, Literal
+from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import case, select
-from typing_extensions import TypedDict
+from sqlalchemy import func, select
 
 from runlane.bus import outbox
+from runlane.core.names import vulnerability_subject
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection
-from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
-from runlane.db.tables import asset_services, assets, exposures, targets, vulnerabilities
-from runlane.db.tables import knowledge_claims as claims
+from runlane.db.tables import asset_services as services
+from runlane.db.tables import (
+    assets,
+    feeds,
+    job_histories,
+    service_coverage,
+    targets,
+    technologies,
+)
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.db.tables import knowledge_sources as sources
-from runlane.db.tables import knowledge_subjects as titles
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads.knowledge import ExposureChanged
-from runlane.knowledge import matching
-from runlane.knowledge.model import AFFECTED, EXPLOITATION, FIXED_IN, SEVERITY, ExtractionMethod
-from runlane.knowledge.pack import Pack
+from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events.payloads.base import FindingSeverity
+from runlane.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
+from runlane.knowledge import cvss, matching
+from runlane.knowledge.advisories import Advisory, load_advisories, load_statements
+from runlane.knowledge.coverage import ProductCoverage
+from runlane.knowledge.matching import Assessment, ExposureSource, Verdict
+from runlane.knowledge.model import digest
 from runlane.knowledge.session import Session, find_settings, write_session
+from runlane.knowledge.software import Fingerprint, Software, identify
+from runlane.knowledge.versions import Scheme, parse_version
+from runlane.registry.inventory.triage import IS_OPEN
+from runlane.registry.inventory.upserts import to_json
 
-Verdict = Literal["affected", "disputed"]
-"""Whether all of the sources' ranges contain the version, or only some."""
+SERVICES_PER_WRITE: Final = 50
 
-_Key = tuple[UUID, str, str]  # Service, subject and product.
-
-
-class ExposureSource(TypedDict):
-    """One publisher's range of vulnerable versions, and whether a scanned service's version is in it."""
-
-    publisher: str
-    uri: str
-    range: str
-    is_affected: bool
+_SEVERITIES: Final = {"none": "info", **{name: name for name in ("low", "medium", "high", "critical")}}
 
 
 @dataclass(frozen=True, slots=True)
-class Assessment:
-    """Whether an advisory affects one version of a product, how severely, and which version fixes it."""
+class _Exposure:
+    """The columns of `vulnerabilities` that are equal for all services with the same software."""
 
-    subject: str
+    check_id: str
+    name: str
     product: str
     version: str
     verdict: Verdict
     fixed_in: str | None
-    severity: str | None
-    exploitation: str | None
-    title: str
     sources: list[ExposureSource]
+    evidence: str
+    upgrade: str
+    remediation: str
+    reference_urls: list[str]
+    cve: list[str]
+    severity: str
+    cvss_vector: str | None
+    cvss_score: float | None
+    is_exploited: bool
+    epss_score: float | None
 
 
 @dataclass(frozen=True, slots=True)
-class ExposureRow(Assessment):
-    id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID
-    host: str
-    port: int
-    is_confirmed: bool  # An open finding on the service names the same CVE.
-    opened_at: datetime
-    closed_at: datetime | None
-    publishers: list[str] = field(init=False)  # Those that list the version as affected.
-
-    def __post_init__(self) -> None:
-        affirming = {source["publisher"] for source in self.sources if source["is_affected"]}
-        object.__setattr__(self, "publishers", sorted(affirming))
-
-
-@dataclass(frozen=True, slots=True)
-class ExposureFilter:
-    """Filters for listing exposures (services that run a vulnerable version). Unset fields match all."""
-
-    target_id: UUID | None = None
-    asset_id: UUID | None = None
-    service_id: UUID | None = None
-    run_id: UUID | None = None  # Selects the run's targets.
-    host: str | None = None
-    subject: str | None = None
-    product: str | None = None
-    verdict: Verdict | None = None
-    exploitation: str | None = None
-    severity: Sequence[str] = ()
-    include_closed: bool = False
-
-
-_IS_CONFIRMED: Final = (
-    select(1)
-    .where(
-        vulnerabilities.c.workspace_id == exposures.c.workspace_id,
-        vulnerabilities.c.asset_id == assets.c.id,
-        vulnerabilities.c.service_id == exposures.c.service_id,
-        vulnerabilities.c.status.not_in(["resolved", "false_positive"]),
-        exposures.c.subject == vulnerabilities.c.cve.any_(),
-    )
-    .exists()
-)
-_JOINED: Final = exposures.join(asset_services).join(assets).join(targets)
-_ROWS: Final = select(
-    *query.columns(
-        exposures,
-        ExposureRow,
-        target_id=assets.c.target_id,
-        asset_id=assets.c.id,
-        host=assets.c.value,
-        port=asset_services.c.port,
-        is_confirmed=_IS_CONFIRMED,
-    )
-).select_from(_JOINED)
-_SEVERITY: Final = case(
-    {"low": 1, "medium": 2, "high": 3, "critical": 4}, value=exposures.c.severity, else_=0
-)
-ORDERS: Final[Orders] = {
-    "priority": (exposures.c.priority, exposures.c.subject, exposures.c.id),
-    "severity": (_SEVERITY, exposures.c.subject, exposures.c.id),
-    "opened_at": (exposures.c.opened_at, exposures.c.id),
-    "host": (assets.c.value, asset_services.c.port, exposures.c.id),
-}
-
-
-def _conditions(workspace_id: UUID, filters: ExposureFilter) -> list[Condition]:
-    conditions = [exposures.c.workspace_id == workspace_id, targets.c.deleted_at.is_(None)]
-    wanted = (
-        (assets.c.id, filters.asset_id),
-        (assets.c.value, filters.host and filters.host.lower()),
-        (exposures.c.service_id, filters.service_id),
-        (exposures.c.subject, filters.subject and filters.subject.upper()),
-        (exposures.c.product, filters.product and filters.product.lower()),
-        (exposures.c.verdict, filters.verdict),
-        (exposures.c.exploitation, filters.exploitation),
-    )
-    conditions += [column == value for column, value in wanted if value is not None]
-    if filters.run_id:
-        conditions.append(containment.of_run_targets(filters.run_id))
-    if filters.target_id:
-        conditions.append(containment.of_target(filters.target_id))
-    if filters.severity:
-        conditions.append(query.any_of(exposures.c.severity, filters.severity))
-    return conditions if filters.include_closed else [*conditions, exposures.c.closed_at.is_(None)]
-
-
-async def list_exposures(
-    conn: Connection, workspace_id: UUID, filters: ExposureFilter, page: PageRequest
-) -> Page[ExposureRow]:
-    """List the services that run a vulnerable version.
-
-    By default, vulnerabilities that attackers are known to exploit come first, then the most severe.
-    """
-    return await fetch_page(conn, _ROWS.where(*_conditions(workspace_id, filters)), ORDERS, page, ExposureRow)
-
-
-async def count_exposures(conn: Connection, workspace_id: UUID, filters: ExposureFilter) -> int:
-    return await query.count(conn, _JOINED, *_conditions(workspace_id, filters))
-
-
-async def refresh(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID] | None = None) -> int:
-    """Check again which services run a vulnerable version, after scan results have changed.
-
-    `target_ids` limits the check to some scan targets. Each pair of a service and an advisory that affects it
-    is stored as an exposure. Returns how many exposures were opened, changed or closed.
-    """
-    if await find_settings(conn, workspace_id) is None:
-        return 0
-    return await match(await write_session(conn, workspace_id), target_ids=target_ids)
-
-
-_RUN_TARGETS: Final = f"""
-SELECT workspace_id, array_agg(DISTINCT owner_id)
-FROM run_targets JOIN knowledge_settings USING (workspace_id),
-  LATERAL (SELECT a.target_id AS owner_id FROM targets t, {containment.contained_sql("t")} a
-           WHERE t.id = run_targets.target_id) owners
-WHERE run_id = $1 GROUP BY workspace_id
-"""
-
-
-async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Record which services run a vulnerable version. Only the targets of this scan run are checked."""
-    for workspace_id, target_ids in await conn.fetch(_RUN_TARGETS, run_id):
-        await refresh(conn, workspace_id, target_ids)
+class _Result:
+    coverage: ProductCoverage
+    exposures: list[_Exposure]
+    digest: str
 
 
 @dataclass(slots=True)
-class _Advisory:
-    title: str
-    facts: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # By predicate and product.
-    ranges: dict[str, list[tuple[str, str, str, str]]] = field(default_factory=dict)
-    """By product: the publisher, URI, range and extraction method."""
+class _Service:
+    id: UUID
+    asset_id: UUID
+    port: int
+    protocol: str
+    last_seen: datetime
+    digest: str | None
+    alerted_ids: list[UUID] | None
+    software: list[Software] = field(init=False, default_factory=list)
+    confirmed: set[str] = field(init=False, default_factory=set)  # The CVEs of its scanner findings.
 
 
-async def _load_advisories(session: Session, *conditions: Condition) -> dict[str, _Advisory]:
-    """Load the advisories that list vulnerable versions of a known product, keyed by advisory ID.
-
-    The known products are those that the workspace has configured for its knowledge base.
-    """
-    is_matchable = (
-        session.owns(slots),
-        slots.c.predicate == AFFECTED,
-        slots.c.state != "empty",
-        query.any_of(slots.c.product, session.pack.products),
-        *conditions,
-    )
-    matchable = select(slots.c.subject).where(*is_matchable).correlate(None)
-    facts = select(*slots.c["subject", "predicate", "product", "accepted", "pin"], titles.c.title).where(
-        session.owns(slots),
-        session.owns(titles),
-        titles.c.subject == slots.c.subject,
-        slots.c.subject.in_(matchable),
-    )
-    advisories: dict[str, _Advisory] = {}
-    for subject, predicate, product, accepted, pin, title in await query.fetch_records(session.conn, facts):
-        advisory = advisories.setdefault(subject, _Advisory(title))
-        advisory.facts[predicate, product] = accepted
-        if predicate == AFFECTED and pin:
-            advisory.ranges[product] = [("analyst", "", pin, "pin")]
-    ranges = (
-        select(
-            *slots.c["subject", "product"], claims.c.publisher, sources.c.uri, *claims.c["value", "method"]
-        )
-        .select_from(slots.join(claims).join(sources))
-        .where(*is_matchable, session.claim_counts, slots.c.pin.is_(None), ~claims.c.is_dissent)
-    )
-    for subject, product, publisher, uri, value, method in await query.fetch_records(session.conn, ranges):
-        advisories[subject].ranges.setdefault(product, []).append((publisher, uri, value, method))
-    return advisories
+@dataclass(frozen=True, slots=True)
+class _Change:
+    id: UUID
+    service_id: UUID
+    product: str
+    check_id: str
+    severity: FindingSeverity
+    risk: int
+    is_closed: bool
+    is_alarming: bool
+    is_reopened: bool
 
 
-def _assess(advisories: dict[str, _Advisory], pack: Pack, product: str, version: str) -> list[Assessment]:
-    found, scheme = [], pack.scheme(product)
-    for subject, advisory in advisories.items():
-        cited = []
-        for publisher, uri, text, method in sorted(advisory.ranges.get(product, ())):
-            is_affected = matching.contains(text, version, scheme)
-            # A model classifies single versions, which says nothing about the others.
-            if is_affected or method != ExtractionMethod.MODEL:
-                cited.append(
-                    ExposureSource(publisher=publisher, uri=uri, range=text, is_affected=is_affected)
-                )
-        if any(votes := [source["is_affected"] for source in cited]):
-            fixes = advisory.facts.get((FIXED_IN, product), ())
-            found.append(
-                Assessment(
-                    subject,
-                    product,
-                    version,
-                    "affected" if all(votes) else "disputed",
-                    matching.nearest_fix(version, fixes, [source["range"] for source in cited], scheme),
-                    ", ".join(advisory.facts.get((SEVERITY, ""), ())) or None,
-                    ", ".join(advisory.facts.get((EXPLOITATION, ""), ())) or None,
-                    advisory.title,
-                    cited,
-                )
-            )
-    return found
+async def count_open(conn: Connection, workspace_id: UUID) -> int:
+    statement = f"SELECT count(verdict) FROM vulnerabilities WHERE workspace_id = $1 AND {IS_OPEN}"
+    return int(await conn.fetchval(statement, workspace_id))
 
 
-# Most services share a few fingerprints.
-_FINGERPRINTS: Final = """
-SELECT s.product, s.version, s.cpe, s.server, s.banner, found.technologies, array_agg(s.id) AS service_ids
-FROM asset_services AS s
-JOIN assets AS a ON a.id = s.asset_id AND a.gone_at IS NULL
-JOIN targets AS t ON t.id = a.target_id AND t.deleted_at IS NULL
-CROSS JOIN LATERAL (
-  SELECT jsonb_object_agg(name, version) AS technologies FROM technologies
-  WHERE workspace_id = $1 AND service_id = s.id AND gone_at IS NULL AND version IS NOT NULL
-) AS found
-WHERE s.workspace_id = $1 AND s.closed_at IS NULL AND ($2::uuid[] IS NULL OR t.id = ANY($2))
-GROUP BY 1, 2, 3, 4, 5, 6
-"""
-
-_UPSERT: Final = """
-INSERT INTO exposures AS e (workspace_id, service_id, subject, product,
-  version, verdict, fixed_in, severity, exploitation, title, sources)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)
-ON CONFLICT (workspace_id, service_id, subject, product) DO UPDATE SET
-  version = $5, verdict = $6, fixed_in = $7, severity = $8, exploitation = $9, title = $10, sources = $11,
-  opened_at = CASE WHEN e.closed_at IS NULL THEN e.opened_at ELSE excluded.opened_at END, closed_at = NULL
-"""
-
-
-async def _find_exposed(
-    session: Session, advisories: dict[str, _Advisory], target_ids: Sequence[UUID] | None
-) -> dict[_Key, Assessment]:
-    bound = select(names.c.name, names.c.target).where(session.owns(names), names.c.type == "product")
-    aliases = {
-        row[0]: row[1] for row in await query.fetch_records(session.conn, bound)
-    } | session.pack.aliases
-    rows = await session.conn.fetch(_FINGERPRINTS, session.workspace_id, target_ids)
-
-    def compare() -> dict[_Key, Assessment]:
-        services: dict[tuple[str, str], list[UUID]] = defaultdict(list)
-        for row in rows:
-            fingerprint = query.to_row(row, matching.Fingerprint)
-            for software in matching.identify(fingerprint, session.pack, aliases).items():
-                services[software] += row["service_ids"]
-        return {
-            (service_id, assessment.subject, product): assessment
-            for (product, version), service_ids in services.items()
-            for assessment in _assess(advisories, session.pack, product, version)
-            for service_id in service_ids
-        }
-
-    return await run_in_thread(session.workspace_id, compare)
-
-
-async def match(
-    session: Session, *, subjects: Collection[str] | None = None, target_ids: Sequence[UUID] | None = None
-) -> int:
-    """Compare the software versions of services with advisories, and record which services are vulnerable.
-
-    If given, `subjects` selects the advisories by ID, and `target_ids` selects the scan targets. An advisory
-    is skipped while a change to it is still being processed; it is compared when that processing ends.
-
-    Returns the number of `exposure.opened`, `exposure.changed` and `exposure.closed` events emitted.
-    """
-    of_subjects = [] if subjects is None else [query.any_of(slots.c.subject, subjects)]
-    unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending, *of_subjects)
-    pending = set(await query.fetch_values(session.conn, unsettled))
-    advisories = await _load_advisories(session, ~query.any_of(slots.c.subject, pending), *of_subjects)
-    wanted = await _find_exposed(session, advisories, target_ids) if advisories else {}
-
-    scope = [
-        session.owns(exposures),
-        exposures.c.closed_at.is_(None),
-        ~query.any_of(exposures.c.subject, pending),
-    ]
-    scope += [] if subjects is None else [query.any_of(exposures.c.subject, subjects)]
-    scope += [] if target_ids is None else [query.any_of(assets.c.target_id, target_ids)]
-
-    async def load_open() -> dict[_Key, ExposureRow]:
-        rows = await query.fetch_all(session.conn, _ROWS.where(*scope), ExposureRow)
-        return {(row.service_id, row.subject, row.product): row for row in rows}
-
-    before = await load_open()
-    closed = [row for key, row in before.items() if key not in wanted]
-    written = [
-        key for key, new in wanted.items() if key not in before or _values(before[key]) != _values(new)
-    ]
-    if not closed and not written:
+async def refresh(conn: Connection, workspace_id: UUID, *conditions: Condition) -> int:
+    """Call `match` for a workspace, unless it has no advisories."""
+    if await find_settings(conn, workspace_id) is None and not await query.exists(conn, feeds):
         return 0
-    is_closed = query.any_of(exposures.c.id, [row.id for row in closed])
-    await session.update(exposures, is_closed, closed_at=query.clock_timestamp())
-    await session.conn.executemany(
-        _UPSERT, [(session.workspace_id, key[0], *_values(wanted[key])) for key in written]
+    return await match(await write_session(conn, workspace_id), *conditions)
+
+
+async def refresh_run(conn: Connection, run_id: UUID) -> None:
+    """Update the exposures of a scan run's targets."""
+    if workspace_id := await query.fetch_value(
+        conn, select(job_histories.c.workspace_id).filter_by(id=run_id)
+    ):
+        await refresh(conn, workspace_id, containment.of_run_targets(run_id))
+
+
+async def match(session: Session, *conditions: Condition) -> int:
+    """Update the exposures and coverage of the services whose assets meet `conditions`.
+
+    A subject is left as it is while a change to it is being processed, which ends with another call.
+    Returns the number of services that were written.
+    """
+    found = await _load_services(session, conditions)
+    await _apply_scanner_findings(session, found)
+    results = await _assess(session, {each for service in found for each in service.software})
+    unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending)
+    pending = set(await query.fetch_values(session.conn, unsettled))
+    changed = []
+    for service in found:
+        current = digest(
+            service.last_seen, sorted(service.confirmed), [results[each].digest for each in service.software]
+        )
+        if current != service.digest:
+            service.digest = "" if pending else current
+            changed.append(service)
+    for start in range(0, len(changed), SERVICES_PER_WRITE):
+        await _write(session, changed[start : start + SERVICES_PER_WRITE], results, pending)
+    return len(changed)
+
+
+_TECHNOLOGIES: Final = (
+    select(func.jsonb_object_agg(technologies.c.name, technologies.c.version))
+    .where(technologies.c.workspace_id == services.c.workspace_id, technologies.c.service_id == services.c.id)
+    .where(technologies.c.gone_at.is_(None))
+    .scalar_subquery()
+)
+_SERVICES: Final = (
+    select(
+        *services.c["id", "asset_id", "port", "protocol", "last_seen"],
+        *service_coverage.c["digest", "alerted_ids"],
+        *query.columns(services, Fingerprint, technologies=_TECHNOLOGIES),
+        (services.c.closed_at.is_(None) & assets.c.gone_at.is_(None)).label("is_open"),
     )
-    after = await load_open()
-    events = [_event(session, EVENT_CATALOG.exposure.closed, row) for row in closed]
-    for key in written:
-        if key not in before:
-            events.append(_event(session, EVENT_CATALOG.exposure.opened, after[key]))
-        elif _payload(before[key]) != _payload(after[key]):
-            events.append(_event(session, EVENT_CATALOG.exposure.changed, after[key]))
-    await outbox.insert(session.conn, events)
-    return len(events)
+    .select_from(services.outerjoin(service_coverage).join(assets).join(targets))
+    .where(targets.c.deleted_at.is_(None))
+)
 
 
-def _values(assessment: Assessment) -> list[Any]:
-    return [getattr(assessment, each.name) for each in fields(Assessment)]
+async def _load_services(session: Session, conditions: Sequence[Condition]) -> list[_Service]:
+    bound = select(names.c.name, names.c.target).where(session.owns(names), names.c.type == "product")
+    aliases = {row[0]: row[1] for row in await query.fetch_records(session.conn, bound)}
+    rows = await query.fetch_records(session.conn, _SERVICES.where(session.owns(services), *conditions))
+
+    def identify_all() -> Iterator[_Service]:
+        known: dict[str, list[Software]] = {}  # Most services share a few fingerprints.
+        for row in rows:
+            service, fingerprint = query.to_row(row, _Service), query.to_row(row, Fingerprint)
+            if (key := repr(fingerprint)) not in known:
+                known[key] = identify(fingerprint, session.pack, aliases)
+            service.software = known[key] if row["is_open"] else []
+            yield service
+
+    return await run_in_thread(session.workspace_id, lambda: list(identify_all()))
 
 
-def _payload(row: ExposureRow) -> ExposureChanged:
-    shared = {name: getattr(row, name) for name in ExposureChanged.model_fields if hasattr(row, name)}
-    return ExposureChanged(exposure_id=row.id, name=row.subject, **shared)
+_SCANNER_FINDINGS: Final = """
+SELECT id, service_id, cve, is_exploited, epss_score FROM vulnerabilities
+WHERE workspace_id = $1 AND asset_id = ANY ($2) AND verdict IS NULL AND cve <> '{}'
+  AND status NOT IN ('resolved', 'false_positive')
+"""
+# Waiting for a merge's lock could deadlock. Its run ends with another match.
+_PRIORITIZE: Final = """
+UPDATE vulnerabilities SET is_exploited = $3, epss_score = $4
+WHERE id = (SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND id = $2 FOR NO KEY UPDATE SKIP LOCKED)
+"""
 
 
-def _event(session: Session, leaf: Leaf[ExposureChanged], row: ExposureRow) -> Envelope:
-    subject = f"exposure/{row.id}"
-    return envelope(
-        leaf, _payload(row), workspace_id=session.workspace_id, subject=subject, ordinal=str(uuid4())
+async def _apply_scanner_findings(session: Session, found: Sequence[_Service]) -> None:
+    """Note which CVEs scanners have confirmed, and add KEV and EPSS data to their findings."""
+    by_id, updates = {service.id: service for service in found}, []
+    rows = await session.conn.fetch(
+        _SCANNER_FINDINGS, session.workspace_id, {each.asset_id for each in found}
     )
+    advisories = await load_advisories(session, {cve for row in rows for cve in row["cve"]})
+    for finding_id, service_id, cves, was_exploited, old_score in rows:
+        if service_id in by_id:
+            by_id[service_id].confirmed.update(cves)
+        is_exploited = any(advisories[cve].is_exploited for cve in cves)
+        score = max(advisories[cve].epss_score or 0 for cve in cves) or old_score
+        if (is_exploited, score) != (was_exploited, old_score):
+            updates.append((session.workspace_id, finding_id, is_exploited, score))
+    await session.conn.executemany(_PRIORITIZE, updates)
+
+
+async def _assess(session: Session, software: set[Software]) -> dict[Software, _Result]:
+    statements = await load_statements(
+        session, {name for each in software if each.version for name in each.search_names}
+    )
+    advisories = await load_advisories(
+        session, {each.subject for group in statements.values() for each in group}
+    )
+
+    def assess(item: Software) -> _Result:
+        scheme = session.pack.scheme(item.product)
+        own = [
+            each for name in sorted(item.search_names) for each in statements.get(name, ()) if item.version
+        ]
+        assessed = matching.assess(
+            item, (each for each in own if not advisories[each.subject].is_rejected), scheme
+        )
+        coverage = ProductCoverage(product=item.product, version=item.version, advisories=len(assessed))
+        exposures = list(
+            _describe(item, {key: each for key, each in assessed.items() if each}, advisories, scheme)
+        )
+        return _Result(coverage, exposures, digest(coverage, exposures))
+
+    return await run_in_thread(session.workspace_id, lambda: {each: assess(each) for each in software})
+
+
+def _describe(
+    software: Software, assessed: Mapping[str, Assessment], advisories: Mapping[str, Advisory], scheme: Scheme
+) -> Iterator[_Exposure]:
+    product, version = software.product, "-".join(filter(None, (software.version, software.build.revision)))
+    fixes = {
+        key: each.fixed_in for key, each in assessed.items() if each.fixed_in and each.verdict != "fixed"
+    }
+    target = max(fixes.values(), key=matching.package_key, default=None)
+    if not any(each.is_packaged for each in assessed.values()):
+        with suppress(ValueError):
+            target = max(fixes.values(), key=lambda fix: parse_version(fix, scheme))
+    exploited = sum(advisories[subject].is_exploited for subject in fixes)
+    for subject, each in assessed.items():
+        advisory = advisories[subject]
+        severity = "low" if each.is_minor else _SEVERITIES.get(advisory.severity or "")
+        evidence = [
+            f"The service reports {product} {version}. {each.reason}".strip(),
+            *("{publisher}: {range} {uri}".format_map(source).strip() for source in each.sources),
+            *([] if severity else ["No source rates its severity, so it counts as medium."]),
+        ]
+        remediation = "No source names a fixed version. Install the latest update and read the advisory."
+        if each.verdict == "fixed":
+            remediation = "The installed package is not affected."
+        elif each.fixed_in:
+            remediation = (
+                f"Fixed in {each.fixed_in}. Upgrade to {target}: closes {len(fixes)}, {exploited} exploited."
+            )
+        yield _Exposure(
+            check_id=subject,
+            name=advisory.title if subject in advisory.title else f"{subject}: {advisory.title or product}",
+            product=product,
+            version=version,
+            verdict=each.verdict,
+            fixed_in=each.fixed_in,
+            sources=each.sources,
+            evidence="\n".join(evidence),
+            upgrade=f"Upgrade {product} {version}" + (f" to {target}" if target else ""),
+            remediation=remediation,
+            reference_urls=sorted(
+                {source["uri"] for source in each.sources if source["uri"].startswith("https://")}
+            ),
+            cve=[subject] if subject.startswith("CVE-") else [],
+            severity=severity or "medium",
+            cvss_vector=advisory.cvss_vector,
+            cvss_score=cvss.base_score(advisory.cvss_vector or ""),
+            is_exploited=advisory.is_exploited,
+            epss_score=advisory.epss_score,
+        )
+
+
+_SHARED: Final = [each.name for each in fields(_Exposure)]
+_COLUMNS: Final = f"asset_id, service_id, port, protocol, fingerprint, {', '.join(_SHARED)}"
+_LAST_SEEN: Final = "greatest(v.first_seen, (SELECT last_seen FROM asset_services WHERE id = v.service_id))"
+
+# A user's "resolved" stands until a later scan still sees the version.
+_STATUS: Final = f"""CASE
+  WHEN excluded.verdict = 'fixed' THEN CASE WHEN v.{IS_OPEN} THEN 'resolved' ELSE v.status END
+  WHEN v.status = 'resolved' AND (v.triage IS NULL OR {_LAST_SEEN} > v.resolved_at) THEN 'open'
+  ELSE v.status END"""
+
+_RETURN_CHANGE: Final = f"""
+RETURNING v.id, v.service_id, v.product, v.check_id, v.effective_severity AS severity, v.risk,
+  v.status = 'resolved' AND v.triage IS NULL AS is_closed,
+  old.status IS NOT DISTINCT FROM 'resolved' AS is_reopened,
+  v.{IS_OPEN} AND v.verdict <> 'possible' AND (
+    old.id IS NULL OR old.status = 'resolved' OR old.verdict = 'possible'
+    OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank) AS is_alarming"""
+
+_UPSERT: Final = f"""
+INSERT INTO vulnerabilities AS v (workspace_id, first_seen, last_seen, status, resolved_at, {_COLUMNS})
+SELECT $1, statement_timestamp(), statement_timestamp(),
+  CASE verdict WHEN 'fixed' THEN 'resolved' ELSE 'open' END,
+  CASE verdict WHEN 'fixed' THEN statement_timestamp() END, {_COLUMNS}
+FROM json_populate_recordset(NULL::vulnerabilities, $2::text::json) ORDER BY fingerprint
+ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
+  {", ".join(f"{name} = excluded.{name}" for name in _SHARED)},
+  status = {_STATUS}, last_seen = {_LAST_SEEN},
+  triage = CASE WHEN {_STATUS} = v.status THEN v.triage END,
+  resolved_at = CASE WHEN {_STATUS} = 'resolved' THEN coalesce(v.resolved_at, statement_timestamp()) END,
+  stale_at = CASE WHEN {_LAST_SEEN} = v.last_seen THEN v.stale_at END
+WHERE (v.status, v.last_seen, v.{", v.".join(_SHARED)})
+  IS DISTINCT FROM ({_STATUS}, {_LAST_SEEN}, excluded.{", excluded.".join(_SHARED)})
+{_RETURN_CHANGE}
+"""
+
+_RESOLVE: Final = f"""
+UPDATE vulnerabilities v SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL
+WHERE workspace_id = $1 AND observed_id = ANY ($2) AND verdict IS NOT NULL AND {IS_OPEN}
+  AND fingerprint NOT IN (SELECT unnest($3::bytea[])) AND check_id <> ALL ($4)
+  AND service_id || product <> ALL ($5)
+{_RETURN_CHANGE}
+"""
+
+_SAVE_COVERAGE: Final = """
+INSERT INTO service_coverage (workspace_id, service_id, products, digest, alerted_ids)
+VALUES ($1, $2, $3, $4, $5)
+ON CONFLICT (workspace_id, service_id) DO UPDATE SET products = $3, digest = $4, alerted_ids = $5
+"""
+
+
+async def _write(
+    session: Session, page: Sequence[_Service], results: Mapping[Software, _Result], pending: set[str]
+) -> None:
+    conn, workspace_id, rows = session.conn, session.workspace_id, {}
+    for service in page:
+        place = {name: getattr(service, name) for name in ("asset_id", "port", "protocol")}
+        for each in (each for software in service.software for each in results[software].exposures):
+            if each.check_id not in pending:
+                key = digest(service.id, each.product, each.check_id)
+                is_confirmed = each.check_id in service.confirmed and each.verdict != "fixed"
+                rows[bytes.fromhex(key)] = {name: getattr(each, name) for name in _SHARED} | {
+                    **place,
+                    "service_id": service.id,
+                    "fingerprint": f"\\x{key}",
+                    "verdict": "confirmed" if is_confirmed else each.verdict,
+                }
+    # Hiding a version number fixes nothing.
+    hidden = [
+        f"{service.id}{each.product}" for service in page for each in service.software if not each.version
+    ]
+    changes: dict[UUID, list[_Change]] = defaultdict(list)
+    for change in (
+        *await query.fetch_all(conn, _UPSERT, _Change, workspace_id, to_json(list(rows.values()))),
+        *await query.fetch_all(
+            conn,
+            _RESOLVE,
+            _Change,
+            workspace_id,
+            [each.id for each in page],
+            list(rows),
+            list(pending),
+            hidden,
+        ),
+    ):
+        changes[change.service_id].append(change)
+
+    events, coverage = [], []
+    for service in page:
+        # One upgrade causes one alert, for its riskiest exposure. Only those that alerted report their end.
+        own, alerted = (
+            sorted(changes[service.id], key=lambda change: change.risk),
+            set(service.alerted_ids or ()),
+        )
+        opened = {change.product: change for change in own if change.is_alarming}.values()
+        closed = [change for change in own if change.is_closed and change.id in alerted]
+        events += [_event(workspace_id, service, change) for change in (*opened, *closed)]
+        alerted = (alerted | {change.id for change in opened}) - {change.id for change in closed}
+        products = [results[software].coverage for software in service.software]
+        coverage.append((workspace_id, service.id, products, service.digest, list(alerted)))
+    await conn.executemany(_SAVE_COVERAGE, coverage)
+    await outbox.insert(conn, events)
+
+
+def _event(workspace_id: UUID, service: _Service, change: _Change) -> Envelope:
+    leaves, subject, ordinal = EVENT_CATALOG.vulnerability, vulnerability_subject(change.id), str(uuid4())
+    payload = VulnerabilityChanged(
+        vulnerability_id=change.id,
+        asset_id=service.asset_id,
+        check_id=change.check_id,
+        severity=change.severity,
+    )
+    if change.is_closed or change.is_reopened:
+        leaf = leaves.resolved if change.is_closed else leaves.reopened
+        return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
+    detected = VulnerabilityDetected(**payload.model_dump(), url=None)
+    return envelope(leaves.detected, detected, workspace_id=workspace_id, subject=subject, ordinal=ordinal)

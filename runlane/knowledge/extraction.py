@@ -313,11 +313,6 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
             warnings.append(f"Ignored {candidate.predicate[:64]} at {place}: {error}.")
             if candidate.predicate == AFFECTED:
                 unreadable.add((candidate.subject.upper(), pack.find_product(candidate.product) or ""))
-    if unknown := sorted({each.product for each in valid} - {"", *pack.products}):
-        warnings.append(
-            "These products are not in the knowledge pack (the product list), so they are not matched with "
-            f"scanned services: {', '.join(unknown)}."
-        )
     aliases = {name.upper(): subject for name, subject in bundle.aliases.items() if _SUBJECT.fullmatch(name)}
     matchable = sorted(key for key in unreadable if _SUBJECT.fullmatch(key[0]) and key[1] in pack.products)
     return Bundle(valid, aliases, limit_warnings(warnings), unreadable_ranges=matchable)

@@ -246,3 +246,15 @@ async def execute_reprocess_job(context: HandlerContext[payloads.ReprocessJob]) 
 async def reconcile_living_wiki(context: HandlerContext[payloads.WikiGrant]) -> None:
     """Regenerate the wiki article of each subject, such as a CVE, whose facts have changed."""
     context.commit(ops.RECONCILE_WIKI, context.item.payload)
+
+
+@handler(kinds.SYNC_FEED)
+async def sync_feed(context: HandlerContext[payloads.FeedSync]) -> None:
+    """Load a public feed. Records are saved in batches, and a retry continues after the last one."""
+    from runlane.knowledge.feeds import files
+
+    payload = context.item.payload
+    for batch in files.read_batches(payload.feed, await context.call(ops.OPEN_FEED, payload)):
+        await context.call(ops.STAGE_RECORDS, batch)
+    await context.call(ops.ACTIVATE_FEED, payload)
+    context.commit(ops.FINISH_FEED, payload)

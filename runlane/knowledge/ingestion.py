@@ -274,7 +274,7 @@ async def _commit_metadata(session: Session, doc: Document, metadata: Metadata) 
         doc_id=str(doc.id),
         mode="graph" if doc.mode is IngestMode.GRAPH else "retrieval",
     )
-    await session.enqueue(kinds.UPGRADE_INGEST_MODE, [upgrade], doc.source_id)
+    await upgrade_mode(session, upgrade)
 
 
 async def _commit_plan(session: Session, doc: Document, artifact: Artifact) -> None:

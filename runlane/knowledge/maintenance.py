@@ -12,9 +12,9 @@ from sqlalchemy import delete, or_, select
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import feeds, knowledge_settings, workspaces
 from runlane.db.tables import knowledge_artifacts as artifacts
 from runlane.db.tables import knowledge_docs as docs
-from runlane.db.tables import knowledge_settings, workspaces
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import knowledge_sources as sources
 from runlane.knowledge import documents, exposures, truth
@@ -116,8 +116,9 @@ async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
 
 
 async def find_workspaces(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return the next page of IDs of workspaces that have a knowledge base, for periodic maintenance."""
-    statement = select(workspaces.c.id).select_from(workspaces.join(knowledge_settings))
+    """Return the next page of IDs of workspaces that have advisories, their own or public ones."""
+    has_own = workspaces.c.id.in_(select(knowledge_settings.c.workspace_id))
+    statement = select(workspaces.c.id).where(has_own | select(feeds.c.name).exists())
     statement = statement.where(workspaces.c.deleted_at.is_(None), workspaces.c.id > after)
     return await query.fetch_values(conn, statement.order_by(workspaces.c.id).limit(limit))
 

@@ -1,65 +1,216 @@
-"""Identification of the software on a scanned service, and comparison of its version with advisories."""
+"""The verdict of advisories on one version of a product.
+
+A workspace's own ranges replace the public ones. The distribution that built the package then has the last
+word, unless an analyst has pinned the range.
+"""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
-from runlane.knowledge.pack import Pack, normalize_product
-from runlane.knowledge.versions import Scheme, VersionRange, parse_version
-from runlane.tools.products import VAGUE_VERSION
+from typing_extensions import TypedDict
 
-# Drops a distribution's suffix, as in `8.2.7-1ubuntu2` or `9.6p1 Debian 4`.
-_UPSTREAM: Final = re.compile(r"v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|m)\.?\d+|[a-z]{1,2}\d*\b)?)", re.I)
-# A name includes its prefixes, because `mod_python/3.3.1` is not Python.
-_PRODUCT_TOKEN: Final = re.compile(r"(?<![A-Za-z])([A-Za-z][A-Za-z_-]{0,39})[/_ (]v?(\d[\w.-]{0,60})")
+from runlane.knowledge.feeds.model import Range
+from runlane.knowledge.software import SYSTEMS, Software, upstream_version
+from runlane.knowledge.versions import Scheme, VersionRange, debian_key, parse_version
+
+Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
+
+_DEBIAN_RELEASES: Final = {"10": "buster", "11": "bullseye", "12": "bookworm", "13": "trixie", "14": "forky"}
+
+
+class Statement(NamedTuple):
+    """A range and its source. `method` is how a workspace obtained it, and is empty for a public feed."""
+
+    subject: str
+    uri: str
+    range: Range
+    method: str = ""
+
+
+class ExposureSource(TypedDict):
+    """One publisher's range of vulnerable versions, and whether a scanned service's version is in it."""
+
+    publisher: str
+    uri: str
+    range: str
+    is_affected: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Fingerprint:
-    """The scan results that describe a service's software."""
+class Assessment:
+    """Whether an advisory affects a version, why, and which version fixes it."""
 
-    product: str | None = None
-    version: str | None = None
-    cpe: tuple[str, ...] = ()
-    server: str | None = None
-    banner: str | None = None
-    technologies: Mapping[str, str] | None = None
-
-    def mentions(self) -> Iterator[tuple[str, str]]:
-        """Yield the `(product name, version)` pairs that a scanned service reveals.
-
-        Pairs from HTTP responses come before pairs from the port scan, because they are more recent.
-        """
-        yield from _PRODUCT_TOKEN.findall(self.server or "")
-        yield from (self.technologies or {}).items()
-        yield self.product or "", self.version or ""
-        for cpe in self.cpe:
-            if match := re.match(r"cpe:(?:/|2\.3:)a:([^:]+):([^:]+):([^:]+)(?::(p\d+))?", cpe):
-                version = match[3] + (match[4] or "")
-                yield from ((f"{match[1]}/{match[2]}", version), (match[2], version))
-        yield from _PRODUCT_TOKEN.findall((self.banner or "").partition("\n")[0][:200])
+    verdict: Verdict
+    sources: list[ExposureSource]
+    fixed_in: str | None = None
+    reason: str = ""
+    is_packaged: bool = False  # `fixed_in` is a package version.
+    is_minor: bool = False  # The distribution sees no security impact.
 
 
-def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> dict[str, str]:
-    """Return the version of each software product that a scanned service runs, by product name.
+def assess(
+    software: Software, statements: Iterable[Statement], scheme: Scheme
+) -> dict[str, Assessment | None]:
+    """Return an entry for each advisory about the product. It is None if the version was never affected."""
+    upstream: dict[str, list[Statement]] = defaultdict(list)
+    packaged = []
+    for each in statements:
+        if not each.range.release:
+            if _is_same_product(software, each.range) or not software.is_known:
+                upstream[each.subject].append(each)
+        elif each.range.product in software.names:
+            packaged.append(each)
+    by_subject: dict[str, list[Statement]] = defaultdict(list)
+    for each in (packaged := _select_release(software, packaged)):
+        by_subject[each.subject].append(each)
+    builder = software.build.distribution or " or ".join(sorted({each.range.vendor for each in packaged}))
 
-    An example is `{"nginx": "1.25.3"}`. A product is left out if `pack` (the knowledge base's configuration)
-    does not list it, or if the service does not reveal its full version number.
-    """
-    found: dict[str, str] = {}
-    for name, text in fingerprint.mentions():
-        product, version = aliases.get(normalize_product(name), ""), _UPSTREAM.match(text)
-        if product not in pack.products or version is None or re.search(VAGUE_VERSION, text):
-            continue
-        if version[1].count(".") + 1 >= pack.products[product].version_parts:
-            found.setdefault(product, version[1])
+    found = {}
+    for subject in sorted({*upstream, *by_subject}):
+        result = _assess_upstream(software, upstream[subject], scheme)
+        if builder and not any(_is_pinned(software, each, scheme) for each in upstream[subject]):
+            has_say = result or software.build.revision or not upstream[subject]
+            result = _assess_package(software, builder, by_subject[subject] if has_say else [], result)
+        found[subject] = result
     return found
 
 
-_parse_range: Final = lru_cache(maxsize=5_000)(VersionRange.parse)
+def _is_same_product(software: Software, entry: Range) -> bool:
+    return software.is_made_by(entry.vendor) if entry.vendor else entry.product in software.names
+
+
+def _is_pinned(software: Software, statement: Statement, scheme: Scheme) -> bool:
+    entry = statement.range
+    return statement.method == "pin" and (
+        entry.status == "affected" or contains(entry.versions, software.version, scheme)
+    )
+
+
+def _cite(statement: Statement, text: str, is_affected: bool) -> ExposureSource:
+    return ExposureSource(
+        publisher=statement.range.publisher, uri=statement.uri, range=text[:500], is_affected=is_affected
+    )
+
+
+def _runs_on(software: Software, platforms: str) -> bool | None:
+    """Return whether a service runs on one of the platforms, or None if a scan cannot tell."""
+    wanted = set(platforms.split())
+    if not wanted or software.system in wanted or wanted >= {"windows", "linux"}:
+        return True
+    if not software.system or not wanted <= SYSTEMS.keys():
+        return None
+    is_unix = software.system != "windows" and wanted != {"windows"} and "unix" in {software.system, *wanted}
+    return None if is_unix else False
+
+
+def _assess_upstream(software: Software, statements: list[Statement], scheme: Scheme) -> Assessment | None:
+    if any(each.method not in ("", "model") and each.range.status == "affected" for each in statements):
+        statements = [each for each in statements if each.method]
+    # CVE records often give the fix as the only version, and third parties add rough ranges to them.
+    precise = [
+        each
+        for each in statements
+        if each.range.status == "affected" and (each.method or each.range.versions != ">=0")
+    ]
+    denials = [each for each in statements if each.range.status == "unaffected"]
+    statements = [*precise, *denials] if precise else statements
+    inside = [each for each in statements if contains(each.range.versions, software.version, scheme)]
+    affirming = [each for each in inside if each not in denials]
+    if not affirming or any(each.method == "pin" and each in denials for each in inside):
+        return None
+    # A model classifies single versions, and a denial names some. Neither says anything about the others.
+    silent = [
+        each for each in statements if each not in inside and (each in denials or each.method == "model")
+    ]
+    by_source: dict[tuple[str, str], list[Statement]] = defaultdict(list)
+    for each in sorted(set(statements) - set(silent)):
+        by_source[each.range.publisher, each.uri].append(each)
+
+    sources, doubt = [], ""
+    for group in by_source.values():
+        hits = [each for each in group if each in affirming]
+        fits = {_runs_on(software, each.range.platforms) for each in hits}
+        if fits == {False}:
+            return None
+        if hits and True not in fits:
+            doubt = f"It applies only on or with: {hits[0].range.platforms}."
+        first = (hits or group)[0]
+        sources.append(_cite(first, f"{'not ' * (first in denials)}{first.range.versions}", bool(hits)))
+    if not any(each.method or _is_same_product(software, each.range) for each in affirming):
+        doubt = (
+            f"The advisory is about the product of {affirming[0].range.vendor}, but the vendor is unknown."
+        )
+    elif not precise and all(each.range.versions == ">=0" for each in affirming):
+        doubt = "The advisory gives no readable range of versions."
+    ranges = [each.range.versions for each in statements if each not in denials]
+    fix = nearest_fix(
+        software.version, [fix for each in statements for fix in each.range.fixes.split()], ranges, scheme
+    )
+    is_agreed = all(source["is_affected"] for source in sources)
+    return Assessment("possible" if doubt else "affected" if is_agreed else "disputed", sources, fix, doubt)
+
+
+def _select_release(software: Software, statements: list[Statement]) -> list[Statement]:
+    """Keep the statements about the distribution releases that the service's package may come from."""
+    distribution, revision = software.build
+    if not distribution and software.system not in ("", "linux"):
+        return []
+    statements = [each for each in statements if distribution in ("", each.range.vendor)]
+    numbered = re.search(r"deb(\d+)u|ubuntu0\.(\d\d\.\d\d)\.", revision)
+    if numbered and (release := numbered[2] or _DEBIAN_RELEASES.get(numbered[1])):
+        return [each for each in statements if each.range.release == release]
+    shipped = {
+        (each.range.release, version)
+        for each in statements
+        for version in each.range.versions.split()
+        if upstream_version(version) == software.version
+    }
+    # Two releases may ship the same upstream version. Updates keep the start of the revision.
+    stem = re.compile(rf"-{re.escape(re.split('[.+~]', revision)[0])}(?:[.+~]|$|ubuntu0)")
+    releases = {release for release, version in shipped if not revision or stem.search(version)}
+    return [each for each in statements if each.range.release in releases]
+
+
+def package_key(version: str) -> tuple[tuple[int, ...], ...]:
+    """Order package versions without their epochs and repack suffixes, which banners omit."""
+    return debian_key(upstream_version(version)), debian_key(
+        version.rpartition("-")[2] if "-" in version else ""
+    )
+
+
+def _assess_package(
+    software: Software, builder: str, statements: list[Statement], upstream: Assessment | None
+) -> Assessment | None:
+    revision = software.build.revision
+    installed = package_key(f"{software.version}-{revision}")
+    # Ubuntu lists a release twice if only its extended support has the fix.
+    statements = sorted([each for each in statements if each.range.fixes] or statements)
+    sources, fix = [], None
+    for each in statements:
+        entry = each.range
+        is_affected = installed < package_key(entry.fixes) if entry.fixes else entry.status != "unaffected"
+        text = f"fixed in {entry.fixes}" if entry.fixes else f"no fix, {entry.status}"
+        sources.append(_cite(each, f"{entry.release}: {text}", is_affected))
+        fix = fix or entry.fixes or None
+    votes, statuses = {each["is_affected"] for each in sources}, {each.range.status for each in statements}
+    if upstream is None and True not in votes:
+        return None
+    cited = sources + (upstream.sources if upstream else [])
+    result = Assessment("possible", cited, fix, is_packaged=True, is_minor=statuses == {"unimportant"})
+    if not revision:
+        return replace(result, reason=f"The {builder} package may have the fix, but its revision is unknown.")
+    if len(votes) != 1 or "undetermined" in statuses:
+        return replace(result, reason=f"The {builder} data does not say whether {revision} has the fix.")
+    verdict: Verdict = "affected" if True in votes else "fixed"
+    return replace(result, verdict=verdict, reason=f"The {builder} package revision is {revision}.")
+
+
+_parse_range: Final = lru_cache(maxsize=20_000)(VersionRange.parse)
 
 
 def contains(range_text: str, version: str, scheme: Scheme) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane.knowledge.feeds.model import Batch, FeedFiles
 from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, IngestMode, Node, Question
 from runlane.work import payloads
 from runlane_sdk.effects import Function, Writer
@@ -172,3 +173,8 @@ RECOMPUTE: Final = Writer("knowledge.recompute", payloads.StaleSlots)
 SWEEP_FRESHNESS: Final = Writer("knowledge.sweep_freshness", payloads.WholeWorkspace)
 REPROCESS: Final = Writer("knowledge.reprocess", payloads.ReprocessJob)
 RECONCILE_WIKI: Final = Writer("knowledge.reconcile_wiki", payloads.WikiGrant)
+
+OPEN_FEED: Final = Function("knowledge.open_feed", payloads.FeedSync, FeedFiles)
+STAGE_RECORDS: Final = Function("knowledge.stage_records", Batch, type(None))
+ACTIVATE_FEED: Final = Function("knowledge.activate_feed", payloads.FeedSync, type(None))
+FINISH_FEED: Final = Writer("knowledge.finish_feed", payloads.FeedSync)

@@ -104,6 +104,7 @@ _Pattern = Annotated[str, AfterValidator(_check_pattern)]
 _ValuePattern = Annotated[_Pattern, AfterValidator(_check_value_group)]
 
 
+@lru_cache(maxsize=5_000)
 def normalize_product(name: str) -> str:
     """Normalize a product name, so that `HTTP_Server` and `http server` both become `http-server`."""
     return re.sub(r"[\s_-]+", "-", one_line(name, MAX_NAME_LENGTH).lower())
@@ -167,7 +168,6 @@ class Pack(StrictModel):
     """Patterns for other products whose names contain an alias."""
     questions: tuple[QuestionTemplate, ...] = Field((), max_length=5)
     modes: dict[DocumentFormat, IngestMode] = Field(default_factory=dict)
-    skip_unknown_products: bool = False
 
     @model_validator(mode="after")
     def _check_references(self) -> Self:

@@ -1,6 +1,6 @@
 """Decisions about how far to process a document, and from which of its sections to extract facts."""
 
-from runlane.knowledge import extraction, readers, renderers
+from runlane.knowledge import extraction, renderers
 from runlane.knowledge.model import (
     AFFECTED,
     ARTICLE_MARKER,
@@ -27,22 +27,19 @@ def triage(document: LoadedDocument) -> Triage:
         return Triage(document.id, None, IngestMode.SKIP, reason)
 
     if kind is None:
-        return skip("Unsupported format. Use CVE 5, OSV, KEV or claims JSON, Markdown, HTML, PDF or text.")
+        return skip(
+            "Unsupported format. Use CVE 5, OSV, KEV or claims JSON, Markdown, HTML, PDF or text. "
+            "Load public feeds with `runlane knowledge sync --from`."
+        )
     mode = document.requested_mode or pack.modes.get(kind, IngestMode.GRAPH)
     if mode is IngestMode.SKIP:
         return skip(f"The knowledge pack (the extraction rules) is set to skip {kind} documents.")
-    nodes = renderers.render(document.content, kind)
     if kind.is_structured:
-        if pack.skip_unknown_products and document.requested_mode is None:
-            found = [each for node in nodes for each in readers.read_claims(node, kind, pack).candidates]
-            products = sorted({each.product for each in found if each.product})
-            if products and not any(map(pack.find_product, products)):
-                return skip(
-                    f"The knowledge pack lists none of the document's products: {', '.join(products[:10])}."
-                )
-    elif any(ARTICLE_MARKER in node.text for node in nodes):
+        return Triage(document.id, kind, mode)
+    nodes = renderers.render(document.content, kind)
+    if any(ARTICLE_MARKER in node.text for node in nodes):
         return skip("This is a generated wiki article, which cannot be used as evidence.")
-    elif environment.model and mode is IngestMode.GRAPH:
+    if environment.model and mode is IngestMode.GRAPH:
         topic, tokens = extraction.find_topic(nodes, pack), 0
         for node in nodes:
             bundle = extraction.extract(node, kind, pack, topic)

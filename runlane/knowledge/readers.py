@@ -8,8 +8,10 @@ understood, such as an invalid version number, only produces a warning.
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any, Final, TypeVar
 
 import orjson
@@ -20,7 +22,9 @@ from runlane.knowledge.model import (
     CVSS,
     EXPLOITATION,
     FIXED_IN,
+    PLATFORM,
     SEVERITY,
+    UNAFFECTED,
     Bundle,
     Candidate,
     DocumentFormat,
@@ -31,7 +35,8 @@ from runlane.knowledge.model import (
     one_line,
 )
 from runlane.knowledge.pack import Pack, normalize_product
-from runlane.knowledge.versions import Scheme, VersionRange, parse_version
+from runlane.knowledge.software import describe_product, name_system
+from runlane.knowledge.versions import Scheme, VersionRange, next_branch, parse_version
 
 T = TypeVar("T")
 
@@ -39,7 +44,7 @@ ENTRIES_PER_NODE: Final = 100
 MAX_ALIASES: Final = 100
 MAX_NODE_TEXT: Final = 100_000
 
-_CVE_ID: Final = re.compile(r"CVE-\d{4}-\d{4,19}", re.ASCII)
+CVE_ID: Final = re.compile(r"CVE-\d{4}-\d{4,19}", re.ASCII)
 _RECORD_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}")
 _UNSPECIFIED: Final = frozenset({"", "-", "*", "n/a", "unspecified", "unknown"})
 _PACKAGE_ECOSYSTEM: Final = re.compile(
@@ -51,7 +56,7 @@ _PACKAGE_ECOSYSTEM: Final = re.compile(
 """Ecosystems with their own names or version numbers. PyPI's `redis`, for example, is not the server."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Json:
     """A value in a JSON document, together with its location as a JSON Pointer.
 
@@ -63,10 +68,14 @@ class Json:
     pointer: str = ""
 
     def __getitem__(self, key: str) -> "Json":
-        return Json(self._as(dict, "an object").get(key), f"{self.pointer}/{key}")
+        members = self.value if isinstance(self.value, dict) else self._as(dict, "an object")
+        return Json(members.get(key), f"{self.pointer}/{key}")
 
     def __iter__(self) -> Iterator["Json"]:
         return (Json(each, f"{self.pointer}/{index}") for index, each in enumerate(self._as(list, "a list")))
+
+    def items(self) -> list[tuple[str, "Json"]]:
+        return [(key, self[key]) for key in self._as(dict, "an object")]
 
     def __bool__(self) -> bool:
         return bool(self.value)
@@ -145,7 +154,7 @@ def read_metadata(root: Json, kind: DocumentFormat) -> Metadata:
             raise cna.error(expected="an object")
         modified_at = header["dateUpdated"].time or header["datePublished"].time
         title = one_line(cna["title"].text or _description(root, kind))
-        return Metadata(title, header["cveId"].identifier(_CVE_ID), modified_at, is_rejected)
+        return Metadata(title, header["cveId"].identifier(CVE_ID), modified_at, is_rejected)
     if kind is DocumentFormat.OSV:
         title = one_line(root["summary"].text or root["details"].text)
         is_withdrawn = root["withdrawn"].time is not None
@@ -217,6 +226,8 @@ class _Statements:
     rank: SourceRank
     ranges: dict[str, list[VersionRange]] = field(default_factory=lambda: defaultdict(list))
     fixes: dict[str, list[Json]] = field(default_factory=lambda: defaultdict(list))
+    denials: dict[str, list[VersionRange]] = field(default_factory=lambda: defaultdict(list))
+    platforms: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))  # Empty text is "any".
 
     def add(self, predicate: str, at: Json, value: str | None = None, product: str = "") -> None:
         self.bundle.candidates.append(
@@ -248,6 +259,10 @@ class _Statements:
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:
                 self.add(AFFECTED, at, str(merged), product)
+                if self.platforms[product] and all(self.platforms[product]):
+                    self.add(PLATFORM, at, " ".join(sorted(self.platforms[product])), product)
+            elif denials := self.denials[product]:
+                self.add(UNAFFECTED, at, str(VersionRange.union(merged.scheme, denials)), product)
             for fix in self.fixes[product]:
                 if fix.text not in merged:
                     self.add(FIXED_IN, fix, product=product)
@@ -273,7 +288,9 @@ class _Statements:
                 self.add(SEVERITY, vector, rating)
                 return
         if vectors:
-            self.bundle.warnings.append(f"No severity for {vectors[0].pointer}: only CVSS 3 is scored.")
+            self.bundle.warnings.append(
+                f"No severity for {vectors[0].pointer}: only CVSS 3 and 4 are scored."
+            )
 
 
 def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
@@ -282,7 +299,7 @@ def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
     for pointer, value in orjson.loads(node.data or "{}").items():
         entry = Json(value, pointer)
         if kind is DocumentFormat.KEV:
-            subject, title = entry["cveID"].identifier(_CVE_ID), entry["vulnerabilityName"].text
+            subject, title = entry["cveID"].identifier(CVE_ID), entry["vulnerabilityName"].text
             out = _Statements(pack, bundle, subject, title, "KEV", SourceRank.ANALYST)
             out.add(EXPLOITATION, entry["cveID"], "active")
         elif kind is DocumentFormat.CLAIMS:
@@ -290,11 +307,12 @@ def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
             out = _Statements(pack, bundle, subject, title, publisher, SourceRank.DATABASE)
             out.add(entry["predicate"].text, entry, entry["value"].text, entry["product"].text)
         elif not (metadata := read_metadata(entry, kind)).is_withdrawn:
-            (_read_cve if kind is DocumentFormat.CVE else _read_osv)(entry, metadata, pack, bundle)
+            (read_cve if kind is DocumentFormat.CVE else read_osv)(entry, metadata, pack, bundle)
     return bundle
 
 
-def _read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+def read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+    """Add the statements of a CVE JSON 5 record to `bundle`."""
     containers = record["containers"]
     for index, container in enumerate([containers["cna"], *containers["adp"]]):
         publisher = container["providerMetadata"]["shortName"].text or ("ADP" if index else "CNA")
@@ -326,27 +344,71 @@ def _read_cve_product(affected: Json, out: _Statements) -> None:
         out.bundle.warnings.append(f"{affected.pointer} names no product, so it cannot be matched.")
         return
     pack = out.pack
-    product = pack.find_product(f"{affected['vendor'].text}/{name}") or pack.find_product(name)
-    product = product or normalize_product(name)
+    product = _name_product(affected, name, pack)
     scheme = pack.scheme(product)
-    covered = VersionRange(scheme)
-    for entry in _join_split_ranges(affected["versions"]):
-        if entry["versionType"].text == "git":
+    covered, is_complete, has_affected = VersionRange(scheme), True, False
+    for entry in _separate_branches(_join_split_ranges(affected["versions"]), scheme):
+        if entry["versionType"].text in ("git", "rpm"):
             continue
         try:
             whole, vulnerable, fixes = _read_cve_versions(entry, product, pack)
         except ValueError as error:
+            is_complete = False
             if entry["status"].text == "affected" or product in pack.products:
                 out.reject_range(product, entry, error)
             continue
         # The first entry that contains a version decides its status.
         out.ranges[product].append(vulnerable - covered)
         out.fixes[product] += fixes
-        covered = VersionRange.union(scheme, [covered, whole])
-    # Publishers often set this default although later releases are fixed, so it is not applied.
-    is_default_only = not any(each.intervals for each in out.ranges[product])
-    if affected["defaultStatus"].text == "affected" and is_default_only and product in pack.products:
-        out.reject_range(product, affected["defaultStatus"], "it lists no affected versions")
+        if entry["status"].text == "unaffected":
+            out.denials[product].append(whole)
+        has_affected |= bool(vulnerable.intervals)
+        if vulnerable is not whole:  # Otherwise this would be quadratic in long lists of affected versions.
+            covered = VersionRange.union(scheme, [covered, whole])
+    if affected["defaultStatus"].text == "affected" and not has_affected:
+        # Publishers often set this default although later releases are fixed, so a range must exempt those.
+        if has_affected := covered.is_open and is_complete:
+            rest = VersionRange.parse(">=0", scheme) - covered
+            out.ranges[product].append(rest)
+            ends = re.findall(r"<(\d\S*)", str(rest))
+            out.fixes[product] += [
+                each["version"] for each in affected["versions"] if each["version"].text in ends
+            ]
+        elif product in pack.products:
+            out.reject_range(product, affected["defaultStatus"], "it lists no affected versions")
+    if has_affected:
+        out.platforms[product] |= {name_system(each.text) for each in affected["platforms"]} - {""} or {""}
+
+
+def _name_product(affected: Json, name: str, pack: Pack) -> str:
+    """Return the pack's name for a product, or else `vendor/name`. Other vendors may use the same name."""
+    registry = re.search("pypi|npm|rubygems|crates|nuget|packagist", affected["collectionURL"].text)
+    vendor = registry[0] if registry else normalize_product(affected["vendor"].text)
+    known = pack.find_product(name)
+    if vendor in _UNSPECIFIED or (known and describe_product(known, pack).is_made_by(vendor)):
+        return known or normalize_product(name)
+    qualified = normalize_product(f"{vendor.replace('/', '-')}/{name}")
+    return pack.find_product(qualified) or qualified
+
+
+def _separate_branches(entries: list[Json], scheme: Scheme) -> list[Json]:
+    """Limit each of several ranges without a start, such as `* to 8.0.36` and `* to 8.3.0`, to its branch."""
+    ends = []
+    for index, entry in enumerate(entries if len(entries) > 1 else ()):
+        end = _upper_bound(entry).text
+        if (
+            end
+            and entry["version"].text.lower() in {*_UNSPECIFIED, "0"}
+            and entry["status"].text == "affected"
+        ):
+            with suppress(ValueError):  # Reported when the entry is read.
+                ends.append((parse_version(end, scheme), end, index))
+    for (_, earlier, _), (version, end, index) in pairwise(sorted(ends)):
+        start = next_branch(earlier, end)
+        is_branch = start.count(".") <= earlier.count(".") and parse_version(start, scheme) <= version
+        if is_branch and (start != end or entries[index]["lessThanOrEqual"]):
+            entries[index] = replace(entries[index], value=entries[index].value | {"version": start})
+    return entries
 
 
 def _upper_bound(entry: Json) -> Json:
@@ -417,23 +479,26 @@ def _read_cve_versions(
     return whole, vulnerable, fixes
 
 
-def _read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+def read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+    """Add the statements of an OSV record to `bundle`."""
     ids = [metadata.record_id or "", *(alias.text for alias in record["aliases"])]
     if len(ids) - 1 > MAX_ALIASES:
         raise record["aliases"].error(expected=f"a list of at most {MAX_ALIASES} IDs")
-    subjects = sorted(set(filter(_CVE_ID.fullmatch, ids))) or ids[:1]
-    if len(subjects) == 1 and _CVE_ID.fullmatch(subjects[0]):
-        bundle.aliases |= {name: subjects[0] for name in ids if not _CVE_ID.fullmatch(name.upper())}
+    subjects = sorted(set(filter(CVE_ID.fullmatch, ids))) or ids[:1]
+    if len(subjects) == 1 and CVE_ID.fullmatch(subjects[0]):
+        bundle.aliases |= {name: subjects[0] for name in ids if not CVE_ID.fullmatch(name.upper())}
     for subject in subjects:
         out = _Statements(pack, bundle, subject, metadata.title, ids[0].split("-")[0], SourceRank.DATABASE)
         scores = list(record["severity"])
+        stated = [record["database_specific"]["severity"]]
         for affected in record["affected"]:
+            stated += [affected[key]["severity"] for key in ("database_specific", "ecosystem_specific")]
             _read_osv_package(affected, out)
             scores += affected["severity"]
         out.add_ranges(record["affected"])
         vectors = [score["score"] for score in scores if score["type"].text.startswith("CVSS")]
         labels = [score["score"] for score in scores if not score["type"].text.startswith("CVSS")]
-        out.add_severity([record["database_specific"]["severity"], *labels], vectors)
+        out.add_severity([*stated, *labels], vectors)
 
 
 def _read_osv_package(affected: Json, out: _Statements) -> None:
@@ -441,6 +506,8 @@ def _read_osv_package(affected: Json, out: _Statements) -> None:
     if not name:
         out.bundle.warnings.append(f"{affected.pointer} names no package, so it cannot be matched.")
         return
+    if ecosystem.startswith(("Debian", "Ubuntu")):
+        out.bundle.warnings.append(f"To match {ecosystem} packages, load them with `runlane knowledge sync`.")
     name = f"{ecosystem}/{name}" if _PACKAGE_ECOSYSTEM.match(ecosystem) else name
     product = out.pack.find_product(name) or normalize_product(name)
     scheme = out.pack.scheme(product)

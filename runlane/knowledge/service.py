@@ -20,6 +20,7 @@ from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.events import scrub_text
 from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, queries, truth, wiki
+from runlane.knowledge.feeds.service import FeedStatus, list_statuses
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.patches import audit_change
@@ -64,6 +65,7 @@ class KnowledgeStatus:
     sources: int
     facts: int
     exposures: int
+    feeds: list[FeedStatus]
     queued_items: int
     recent_failures: list[FailedItem]
     wiki: bool
@@ -186,7 +188,9 @@ async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | 
     settings = stored or KnowledgeSettings()
     own = (
         work_items.c.workspace_id == workspace_id,
-        query.any_of(work_items.c.kind, [kind.name for kind in kinds.BUILT_IN_KINDS]),
+        query.any_of(
+            work_items.c.kind, [kind.name for kind in kinds.BUILT_IN_KINDS if kind is not kinds.SYNC_FEED]
+        ),
     )
     # Counted first, so that the other numbers are final if this is 0.
     is_queued = work_items.c.status.in_([WorkStatus.RUNNABLE, WorkStatus.RUNNING])
@@ -206,7 +210,8 @@ async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | 
         pack=load_pack(settings.pack).name,
         sources=await query.count(conn, sources, sources.c.workspace_id == workspace_id),
         facts=await query.count(conn, slots, slots.c.workspace_id == workspace_id, slots.c.state != "empty"),
-        exposures=await exposures.count_exposures(conn, workspace_id, exposures.ExposureFilter()),
+        exposures=await exposures.count_open(conn, workspace_id),
+        feeds=await list_statuses(conn),
         queued_items=queued,
         recent_failures=await query.fetch_all(conn, failures, FailedItem),
         wiki=stored is None or stored.wiki_grant_id is not None,

@@ -244,7 +244,7 @@ async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
         await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))
-        await exposures.match(session, subjects=subjects)
+        await exposures.match(session)
         await wiki.request_reconciliation(session)
 
 

@@ -49,12 +49,12 @@ _PHRASES: Final = (
 @lru_cache(maxsize=10_000)
 def parse_version(text: str, scheme: Scheme) -> Any:
     """Parse a version number into an object that supports comparison. `scheme` selects the ordering rules."""
-    from univers import versions
-
     match = _SYNTAX.fullmatch(text) if len(text) <= 64 else None
     if match is None or _NOT_A_RELEASE.fullmatch(text):
         raise ValueError(f"{text[:80]!r} is not a version number such as 1.2.3")
     if scheme not in ("server", "openssh"):
+        from univers import versions
+
         return {
             "semver": versions.SemverVersion,
             "pypi": versions.PypiVersion,
@@ -66,7 +66,19 @@ def parse_version(text: str, scheme: Scheme) -> Any:
     if scheme == "openssh" and suffix == "p1":  # The portable edition of the same release.
         suffix = ""
     numbers = ".".join(str(int(number)) for number in match[1].split("."))
-    return versions.DebianVersion(re.sub(r"(\.0)+$", "", numbers) + suffix)
+    return debian_key(re.sub(r"(\.0)+$", "", numbers) + suffix)
+
+
+def debian_key(text: str) -> tuple[int, ...]:
+    """Return a sort key for a Debian upstream version or revision.
+
+    Feeds need millions of comparisons, for which `univers` is too slow. Source: deb-version(7).
+    """
+    key: list[int] = []
+    for letters, digits in re.findall(r"([^0-9]*)([0-9]*)", text):
+        key += [-1 if each == "~" else ord(each) + (0 if each.isalpha() else 256) for each in letters]
+        key += (0, int(digits or 0))
+    return tuple(key)
 
 
 def natural_key(text: str) -> list[str]:
@@ -130,6 +142,7 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
     return low, high
 
 
+@lru_cache(maxsize=10_000)
 def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
     """Parse text into version intervals, each a pair of lower and upper bound.
 
@@ -143,11 +156,11 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
         return [_parse_interval(phrase, scheme)]
     fixes = re.split(_FIX_SEPARATOR, match[1], flags=re.IGNORECASE)
     ends = sorted(_parse_interval(f"<{fix}", scheme)[1] for fix in fixes)
-    starts = [_bound(_next_branch(a.text, b.text), scheme, is_after=False) for a, b in pairwise(ends)]
+    starts = [_bound(next_branch(a.text, b.text), scheme, is_after=False) for a, b in pairwise(ends)]
     return [(low, high) for low, high in zip([_MIN, *starts], ends, strict=True) if low < high]
 
 
-def _next_branch(fix: str, next_fix: str) -> str:
+def next_branch(fix: str, next_fix: str) -> str:
     """Return the version at which the release branch of `fix` ends and the next branch begins.
 
     Branches are inferred by comparing `fix` with the later version `next_fix`. For example, 8.5.13 and 9.1.6

@@ -11,6 +11,7 @@ from runlane.db import query
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import knowledge_subjects as subjects
 from runlane.db.tables import work_items
+from runlane.knowledge.documents import find_rejected
 from runlane.knowledge.model import ARTICLE_MARKER, ClaimStatus
 from runlane.knowledge.pack import Pack
 from runlane.knowledge.queries import ClaimRow, SubjectDetail, load_subjects
@@ -57,8 +58,14 @@ async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
     )
     ids = await query.fetch_values(session.conn, due.limit(PAGE_SIZE))
     rows = []
+    rejected = await find_rejected(session)
     for subject in await load_subjects(session.conn, session.workspace_id, ids):
-        text = render_article(subject, session.pack, trust_model=session.settings.trust_model)
+        text = render_article(
+            subject,
+            session.pack,
+            trust_model=session.settings.trust_model,
+            is_rejected=subject.subject in rejected,
+        )
         latest = subject.article
         if latest is None or latest.markdown != text:
             rows.append((session.workspace_id, subject.subject, latest.revision + 1 if latest else 1, text))
@@ -77,7 +84,9 @@ def _code(text: str) -> str:
     return _escape(text) if "`" in text else f"`{' '.join(text.split())}`"
 
 
-def render_article(subject: SubjectDetail, pack: Pack, *, trust_model: bool) -> str:
+def render_article(
+    subject: SubjectDetail, pack: Pack, *, trust_model: bool, is_rejected: bool = False
+) -> str:
     """Render the wiki article on a subject such as a CVE: facts, conflicts and history, with citations."""
     references: dict[str, int] = {}
 
@@ -96,6 +105,8 @@ def render_article(subject: SubjectDetail, pack: Pack, *, trust_model: bool) -> 
         subject.title if subject.subject in subject.title.upper() else f"{subject.subject}: {subject.title}"
     )
     blocks = [f"# {_escape(title.removesuffix(': '))}"]
+    if is_rejected:
+        blocks.append("Rejected: its publisher has withdrawn this record, so it causes no exposure.")
     if subject.aliases:
         blocks.append(f"Also known as {_escape(', '.join(subject.aliases))}.")
     if not subject.facts:

@@ -141,7 +141,7 @@ WEBMAIL = Site(
 )
 
 OLD = Site(
-    server="Apache/2.2.22 (Debian)",
+    server="Apache/2.2.22 (Unix)",
     pages=(
         SitePage("/", title="It still works", links=("/manual",)),
         SitePage("/manual", title="Manual", links=("/",)),

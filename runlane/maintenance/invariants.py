@@ -137,7 +137,8 @@ INVARIANTS: Final = (
         SELECT v.id FROM vulnerabilities v
         JOIN assets a ON a.id = v.asset_id
         LEFT JOIN asset_services s ON s.id = v.service_id
-        WHERE v.{IS_OPEN} AND v.triage IS NULL AND v.last_seen < GREATEST(a.gone_at, s.closed_at)
+        WHERE v.{IS_OPEN} AND v.triage IS NULL AND v.verdict IS NULL
+          AND v.last_seen < GREATEST(a.gone_at, s.closed_at)
         """,
     ),
     Invariant(
@@ -442,14 +443,9 @@ INVARIANTS: Final = (
         """,
     ),
     Invariant(
-        "K3.exposures_have_a_range",
-        "An open exposure of a settled subject has an affected range for its product.",
-        """
-        SELECT e.id AS offender FROM exposures e WHERE e.closed_at IS NULL AND NOT EXISTS (
-          SELECT FROM knowledge_slots s WHERE s.workspace_id = e.workspace_id AND s.subject = e.subject
-            AND (s.is_pending OR s.predicate = 'affected' AND s.product = e.product AND s.state <> 'empty')
-        )
-        """,
+        "K3.fixed_exposures_are_closed",
+        "An exposure with the verdict `fixed` is not open, unless a user reopened it.",
+        f"SELECT id AS offender FROM vulnerabilities WHERE verdict = 'fixed' AND {IS_OPEN} AND triage ISNULL",
     ),
 )
 

@@ -43,6 +43,7 @@ class SweepPart(StrEnum):
     ENDED_WORK = "ended_work"
     EXPOSURES = "exposures"
     KNOWLEDGE = "knowledge"
+    FEEDS = "feeds"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,7 @@ _ALL: Final = (
         at=2 * HOUR,
     ),
     Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
+    Sweep("feeds", 10 * MINUTE, (SweepPart.FEEDS,), "Update the public feeds that an operator has loaded."),
     Sweep("knowledge", DAY, (SweepPart.KNOWLEDGE,), "Flag stale facts and refetch advisories.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(

@@ -31,7 +31,7 @@ REPEAT_AFTER: Final = timedelta(hours=1)
 
 _KEPT: Final = (tables.audit_events, outbox_batches)
 """These expire as usual. Deleting outbox rows early would leave gaps in the event sequence."""
-_FIRST: Final = (tables.jobs, tables.work_items, tables.exposures, tables.knowledge_slots)
+_FIRST: Final = (tables.jobs, tables.work_items, tables.knowledge_slots)
 """These go first and cascade, because the invariants do not let them outlive their details."""
 TABLES: Final = _FIRST + tuple(
     table

@@ -14,6 +14,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.tables import run_targets, targets
+from runlane.knowledge import coverage
 from runlane.registry.inventory import history, queries
 from runlane.registry.inventory.history import RunDiff
 from runlane.registry.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
@@ -168,12 +169,26 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         filters=described,
         overview=await build_overview(conn, workspace_id, filters, active),
         checks=checks,
-        coverage=[]
-        if filters.names <= _HOST_FILTERS
-        else ["Only hosts that match the filters are included."],
+        coverage=[
+            *([] if filters.names <= _HOST_FILTERS else ["Only hosts that match the filters are included."]),
+            *await _describe_advisories(conn, workspace_id, services),
+        ],
         services=sorted(services, key=lambda row: (_host_order(row.host), row.port)),
         assets=sorted(hosts, key=lambda row: _host_order(row.value)),
     )
+
+
+async def _describe_advisories(conn: Connection, workspace_id: UUID, services: list[ServiceRow]) -> list[str]:
+    """Return the age of the advisory data, and one line per product and version with where it runs."""
+    phrases = await coverage.describe_services(conn, workspace_id, [row.id for row in services])
+    places: dict[str, list[str]] = {}
+    for row in services if phrases else ():
+        for phrase in phrases.get(row.id, [coverage.NOT_MATCHED]):
+            places.setdefault(phrase, []).append(f"{row.host}:{row.port}")
+    return [await coverage.describe_data(conn)] + [
+        f"  {phrase} ({', '.join(found[:3])}{f' and {len(found) - 3} more' if found[3:] else ''})"
+        for phrase, found in sorted(places.items())
+    ]
 
 
 async def _read_hosts(

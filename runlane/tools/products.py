@@ -1,7 +1,7 @@
 """The names of protocols and products, which every tool's records are converted to."""
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 NON_WEB_SERVICES: Final = frozenset(
     {
@@ -44,7 +44,8 @@ _PRODUCTS: Final = (
     "etcd", "Exim", "Express|Node.js Express framework", "F5 BIG-IP|F5 BigIP", "FileZilla Server|FileZilla",
     "Grafana", "gunicorn", "HAProxy", "Jenkins", "Jetty|Eclipse Jetty", "jQuery",
     "Jupyter|JupyterLab|Jupyter Notebook|Jupyter Server", "Kestrel|Microsoft Kestrel", "lighttpd",
-    "LiteSpeed", "MariaDB", "Memcached", "Microsoft FTP Service|Microsoft ftpd", "Microsoft IIS|IIS",
+    "LiteSpeed", "MariaDB", "Memcached", "Microsoft FTP Service|Microsoft ftpd",
+    "Microsoft IIS|IIS|Microsoft-IIS",
     "ASP.NET|Microsoft ASP.NET", "MinIO", "MongoDB", "MySQL", "nginx", "NSD|NLnet Labs NSD", "Nuxt|Nuxt.js",
     "OpenResty|OpenResty web app server", "OpenSMTPD", "OpenSSH", "OpenSSL", "PHP", "Postfix",
     "PostgreSQL|PostgreSQL DB", "ProFTPD", "Prometheus", "Pure-FTPd", "Python|CPython", "RabbitMQ",
@@ -54,9 +55,109 @@ _PRODUCTS: Final = (
 )  # fmt: skip
 """Each product's name, followed by the names that other tools use for it."""
 
+_CPES: Final = {
+    "ActiveMQ": "apache:activemq",
+    "Apache HTTP Server": "apache:http_server apache:httpd",
+    "Apache Tomcat": "apache:tomcat",
+    "BIND": "isc:bind isc:bind_9",
+    "Caddy": "caddyserver:caddy",
+    "Confluence": "atlassian:confluence_server atlassian:confluence_data_center",
+    "CouchDB": "apache:couchdb",
+    "Cyrus IMAP": "cyrus:imap cyrusimap:cyrus_imap",
+    "Django": "djangoproject:django",
+    "dnsmasq": "thekelleys:dnsmasq",
+    "Dropbear": "dropbear_ssh_project:dropbear_ssh",
+    "Elasticsearch": "elastic:elasticsearch",
+    "Envoy": "envoyproxy:envoy",
+    "Exim": "exim:exim university_of_cambridge:exim",
+    "FileZilla Server": "filezilla-project:filezilla_server",
+    "gunicorn": "gunicorn:gunicorn benoitc:gunicorn",
+    "Jetty": "eclipse:jetty mortbay:jetty",
+    "Kibana": "elastic:kibana",
+    "LiteSpeed": "litespeedtech:litespeed_web_server",
+    "Microsoft IIS": "microsoft:internet_information_services microsoft:internet_information_server",
+    "MySQL": "oracle:mysql oracle:mysql_server",
+    "nginx": "f5:nginx f5:nginx_open_source",
+    "NSD": "nlnetlabs:nsd nlnetlabs:name_server_daemon",
+    "OpenSMTPD": "openbsd:opensmtpd",
+    "OpenSSH": "openbsd:openssh",
+    "Pure-FTPd": "pureftpd:pure-ftpd",
+    "RabbitMQ": "vmware:rabbitmq pivotal_software:rabbitmq broadcom:rabbitmq_server",
+    "Redis": "redis:redis redislabs:redis",
+    "Supervisor": "supervisord:supervisor",
+    "Tornado": "tornadoweb:tornado",
+    "Unbound": "nlnetlabs:unbound",
+    "uvicorn": "encode:uvicorn",
+    "Valkey": "lfprojects:valkey",
+    "Varnish": "varnish_cache_project:varnish_cache varnish-software:varnish_cache",
+    "vsftpd": "vsftpd_project:vsftpd beasts:vsftpd",
+    "Werkzeug": "palletsprojects:werkzeug pallets:werkzeug",
+    "ZooKeeper": "apache:zookeeper",
+}
+"""The `vendor:product` names in advisories, where the product's name does not imply them."""
+
 _NAMES: Final = {alias.lower(): names.split("|")[0] for names in _PRODUCTS for alias in names.split("|")}
 _ROLE: Final = re.compile(r"(?<=\S) (?:(?:http|smtp|ftp|ssh|imap|pop3|smb|telnet)d|http proxy)$")
 _MARIADB: Final = re.compile(r"(?:5\.5\.5-)?([\d.]+)-MariaDB")
+_REVISION: Final = re.compile(
+    r"(?:(?:Debian|Raspbian|Ubuntu)[ -]|-(?=[\d.]+(?:[+~]deb\d|ubuntu)))(\d[a-z0-9.+~]{0,60}+)(?![-:])"
+)
+_DISTRIBUTIONS: Final = {
+    "ubuntu": r"ubuntu",
+    "debian": r"\b(?:debian|raspbian)|[+~]deb\d+u",
+    "redhat": r"\b(?:red ?hat|centos|rocky|almalinux|oracle linux)|\.el\d",
+    **{name: rf"\b{name}" for name in ("fedora", "suse", "amazon", "freebsd", "netbsd")},
+}
+
+
+class Build(NamedTuple):
+    """The distribution that packaged a program, and the package's revision, such as `2+deb12u3`, if known."""
+
+    distribution: str = ""
+    revision: str = ""
+
+    @property
+    def cpe(self) -> str:
+        return f"cpe:/o:{self.distribution}:::{self.revision}".rstrip(":")
+
+
+class Cpe(NamedTuple):
+    """The leading attributes of a Common Platform Enumeration name. "Any" is empty."""
+
+    part: str = ""
+    vendor: str = ""
+    product: str = ""
+    version: str = ""
+    update: str = ""
+    edition: str = ""
+    language: str = ""
+    sw_edition: str = ""
+    target_sw: str = ""
+
+    @property
+    def release(self) -> str:
+        """The version with its update, such as `9.3p1`."""
+        return self.version + (self.update if self.update[:1].isalpha() and self.version else "")
+
+
+def parse_cpe(name: str) -> Cpe:
+    """Parse a CPE 2.2 URI or 2.3 formatted string. Source: NISTIR 7695, section 6."""
+    parts = re.split(r"(?<!\\):", name.removeprefix("cpe:/").removeprefix("cpe:2.3:"))
+    return Cpe(*["" if part == "*" else part.replace("\\", "") for part in parts[: len(Cpe._fields)]])
+
+
+def find_cpes(name: str) -> list[Cpe]:
+    """Return the known CPEs of a product, given any tool's name for it."""
+    return [Cpe("a", *each.split(":")) for each in _CPES.get(normalize_product(name), "").split()]
+
+
+def find_build(text: str) -> Build:
+    """Read a version with its remarks, such as `9.2p1 Debian-2+deb12u3` or `2.4.6 (CentOS)`."""
+    for distribution, pattern in _DISTRIBUTIONS.items():
+        if re.search(pattern, text, re.IGNORECASE):
+            revision = _REVISION.search(text)
+            return Build(distribution, revision[1] if revision else "")
+    return Build()
 
 
 def normalize_service(name: str | None) -> str | None:

@@ -18,7 +18,7 @@ from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.tools.outcomes import MAX_REASON_LENGTH
 from runlane.tools.portlists import PROTOCOLS
-from runlane.tools.products import normalize_service, normalize_software
+from runlane.tools.products import find_build, normalize_service, normalize_software
 from runlane.tools.urls import MAX_URL_LENGTH, MalformedUrl, Url, parse_url
 
 T = TypeVar("T")
@@ -294,8 +294,11 @@ def parse_port_record(raw: object) -> PortRecord:
         raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
     product, version = fields.excerpt("product", 200), fields.excerpt("version", 200)
     cpe = fields.texts("cpe", 300, 20)
+    build = find_build(f"{version} {fields.excerpt('version_info', 200)}")
     if product:
         product, version = normalize_software(product, version)
+    if build.distribution and not find_build(version or "").distribution:
+        cpe = (*cpe[:19], build.cpe)  # Advisories apply differently to a distribution's package.
     if product == "MariaDB":  # nmap gives it the CPE of MySQL 5.5.5, whose advisories do not apply.
         cpe = tuple(name for name in cpe if ":mysql" not in name)
     return PortRecord(

@@ -97,6 +97,9 @@ RECONCILE_LIVING_WIKI: Final = WorkKind(
     lease=timedelta(minutes=15),
     timeout=timedelta(hours=4),
 )
+SYNC_FEED: Final = WorkKind(
+    name="sync_feed", payload=payloads.FeedSync, priority=1, timeout=timedelta(hours=4)
+)
 
 BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
     INGEST_SOURCE_STUB,
@@ -117,5 +120,6 @@ BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
     FRESHNESS_SWEEP,
     EXECUTE_REPROCESS_JOB,
     RECONCILE_LIVING_WIKI,
+    SYNC_FEED,
 )
-"""All kinds in the specification, in its order."""
+"""All kinds in the specification, in its order, and the one for public feeds."""

@@ -138,3 +138,9 @@ class WikiGrant(Payload):
     """
 
     grant_id: Ref
+
+
+class FeedSync(Payload):
+    """The payload of a work item that loads a public feed. Only `runlane knowledge sync` can start one."""
+
+    feed: Ref

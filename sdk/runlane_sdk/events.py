@@ -111,54 +111,6 @@ class AssetUrlDiscovered(EventPayload):
     run_id: UUID | None = None
 
 
-class ExposureChanged(EventPayload):
-    host: str
-    port: int
-    name: str
-    product: str
-    version: str
-    verdict: str
-    severity: str | None = None
-    exploitation: str | None = None
-    fixed_in: str | None = None
-    exposure_id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID
-
-
-class ExposureClosed(EventPayload):
-    host: str
-    port: int
-    name: str
-    product: str
-    version: str
-    verdict: str
-    severity: str | None = None
-    exploitation: str | None = None
-    fixed_in: str | None = None
-    exposure_id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID
-
-
-class ExposureOpened(EventPayload):
-    host: str
-    port: int
-    name: str
-    product: str
-    version: str
-    verdict: str
-    severity: str | None = None
-    exploitation: str | None = None
-    fixed_in: str | None = None
-    exposure_id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID
-
-
 class IntegrationConnected(EventPayload):
     integration_id: UUID
     kind: str

@@ -21,6 +21,7 @@ from tests.e2e.commands import (
     stop_command,
     wait_for_output,
 )
+from tests.support.knowledge.advisories import cpe, kev, nvd
 from tests.support.ports import free_port
 from tests.support.servers.nginx import run_nginx, write_files
 
@@ -45,7 +46,8 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["jobs"].keys() == {"completed"}
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
-    assert result["events"]["exposure.opened"] == len(result["exposures"])
+    alarming = sum(each["verdict"] != "possible" for each in result["exposures"])
+    assert result["events"]["vulnerability.detected"] == result["findings"] + alarming
     assert "fixed in 2.2.34; sources: LABDB, lab-vendor" in demo.err
     assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
     assert ("cannot capture a login prompt" in demo.err) == (result["screenshots"] == 16)
@@ -212,3 +214,21 @@ def test_up_stops_cleanly(session: Session) -> None:
 
     assert (up.code, up.err.splitlines()[-1]) == (ExitCode.OK, "Stopped.")
     assert session.left_by_up == []
+
+
+async def test_synced_feeds_fail_the_scan_of_an_exploited_version(tmp_path: Path) -> None:
+    state, port = tmp_path / "state", free_port(SITE)
+    feeds = {"a.json": nvd(cpe(fixed="9.0.0")).decode(), "b.json": kev(1).decode(), "debian.json": "{"}
+    write_files(tmp_path / "feeds", feeds)
+    scan = ("scan", "--no-external", SITE, "--ports", str(port), "--allow", SITE)
+
+    synced = await run_command(state, "knowledge", "sync", "--from", str(tmp_path / "feeds"), "--json")
+    with run_nginx(tmp_path, f"server {{ listen {SITE}:{port}; server_tokens on; }}"):
+        scanned = await run_command(state, *scan, "--fail-on", "exploited,possible")
+
+    assert (synced.code, scanned.code) == (ExitCode.CHECK_FAILED,) * 2, (synced, scanned)
+    assert "debian.json cannot be read" in synced.err
+    assert [each["records"] for each in json.loads(synced.out)["items"]] == [0, 1, 1]
+    assert f"matched against 1 advisory ({SITE}:{port})" in scanned.out
+    assert "Age of the advisory data: KEV under a day" in scanned.out
+    assert find_processes(state) == []

@@ -30,6 +30,7 @@ from api.inventory.schemas import FindingQuery
 from api.knowledge import routes as rest
 from api.knowledge.schemas import SourceQuery, SourceRequest, SubjectQuery
 from api.schemas import Name, RequestModel
+from runlane.knowledge.coverage import describe_data
 from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
 from runlane.knowledge.queries import ClaimRow, FactRow
 from runlane.knowledge.service import NewSource
@@ -79,7 +80,8 @@ async def list_advisories(context: Context) -> View:
     found = await rest.list_subjects(context.access, context.query(SubjectQuery))
     table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
     filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
-    return View("Advisories", [filters, table, Pager(found.next)], actions=_ADD)
+    feeds = Notice(await describe_data(context.access.conn))
+    return View("Advisories", [feeds, filters, table, Pager(found.next)], actions=_ADD)
 
 
 @page("/advisories/article", Scope.KNOWLEDGE_READ)

@@ -32,7 +32,6 @@ from api.console.filters import add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
-from api.console.pages.knowledge import load_exposures
 from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
 from api.console.routing import NAVIGATION, Context, action, find_route, page
@@ -250,7 +249,6 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
         findings,
         table,
         Facts(facts),
-        await load_exposures(context, asset=asset_id),
         gallery,
     ]
     return View(
@@ -317,9 +315,9 @@ async def show_service(context: Context, service_id: UUID) -> View:
         Facts(facts),
         findings,
         _describe_certificate(service.tls) if service.tls else None,
+        Text("Advisory coverage", "\n".join(service.advisory_coverage)),
         Text("Banner", service.banner),
         Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
-        await load_exposures(context, service=service_id),
         gallery,
     ]
     return View(_endpoint(service), blocks, badges=[_presence(service.closed_at, service.stale_at)])

@@ -37,6 +37,7 @@ from runlane.cli.reports import download_report, infer_format, require_writable,
 from runlane.reports.formats import ReportFormat
 
 app = typer.Typer(no_args_is_help=True, help="List and triage vulnerabilities.")
+exposure_app = typer.Typer(no_args_is_help=True, help="List services that run vulnerable versions.")
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
 All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
@@ -71,6 +72,11 @@ _FILTERS: Final[dict[str, object]] = {
 _GROUPS: Final = (
     Column("SEVERITY", "severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
     Column("EXPLOITED", "exploited"), Column("OVERDUE", "overdue"), Column("EXAMPLE", "worst.location"),
+)  # fmt: skip
+_EXPOSURES: Final = (
+    Column("LOCATION", "location"), Column("PRODUCT", "product"), Column("VERSION", "version"),
+    Column("ADVISORY", "check_id"), Column("SEVERITY", "severity"), Column("EXPLOITED", "is_exploited"),
+    Column("VERDICT", "verdict"), Column("FIX", "fixed_in"), Column("ID", "id"),
 )  # fmt: skip
 _FINDING_SECTIONS: Final = ("evidence", "description", "reproduction", "remediation")
 _NOT_FINDING_DETAILS: Final = (
@@ -107,6 +113,13 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
 def list_findings(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List open findings and exposures, the riskiest first."""
     print_list(Listing("/v1/findings", FINDING_COLUMNS, limit, sort, as_json), filters)
+
+
+@exposure_app.command("list")
+@_with_filters
+def list_exposures(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List the open findings that come from advisories. Load those with `runlane knowledge sync`."""
+    print_list(Listing("/v1/findings", _EXPOSURES, limit, sort, as_json), {**filters, "kind": "exposure"})
 
 
 @app.command("groups")

@@ -1,9 +1,11 @@
 """The `runlane knowledge` commands."""
 
+import asyncio
 import os
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
@@ -12,6 +14,7 @@ import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.interrupts import until_interrupted
 from runlane.cli.options import JsonFlag, Limit, Reason, without_none
 from runlane.cli.output import (
     Column,
@@ -52,6 +55,10 @@ CLAIM_COLUMNS: Final = (
     Column("PRODUCT", "product"), Column("VALUE", "value"), Column("STATUS", "status"),
     Column("PUBLISHER", "publisher"), Column("QUOTE", "quote"),
 )  # fmt: skip
+FEED_COLUMNS: Final = (
+    Column("FEED", "name"), Column("STATUS", "status"), Column("RECORDS", "records"),
+    Column("NEWEST", "published_at"), Column("SYNCED", "synced_at"), Column("SCHEDULED", "is_scheduled"),
+)  # fmt: skip
 
 Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
 SourceName = Annotated[str, typer.Argument(help="The source's path, URL, ID or ID suffix.")]
@@ -64,6 +71,61 @@ Product = Annotated[
 ]
 NameType = Annotated[Literal["subject", "product"], typer.Argument(metavar="subject|product")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the work has finished.")]
+
+
+@app.command("sync")
+def sync(
+    folder: Annotated[
+        Path | None,
+        typer.Option("--from", metavar="DIR", help="Read downloaded files. The queue worker needs access."),
+    ] = None,
+    feed: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME[=URL]", help="Only nvd, cve, kev, epss, debian, ubuntu or osv. Repeatable."
+        ),
+    ] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Discard the feeds' earlier records.")] = False,
+    stop: Annotated[
+        bool, typer.Option("--stop", help="Stop updating the feeds, and keep their data.")
+    ] = False,
+    wait: Wait = True,
+    as_json: JsonFlag = False,
+) -> None:
+    """Load the public vulnerability feeds for all workspaces, and keep them current.
+
+    Run it on the server. Exits with code 10 if a feed fails; that feed keeps its previous data.
+    """
+    from runlane.cli.feed_sync import choose_sources, run_sync
+    from runlane.knowledge.feeds.model import FEEDS
+
+    sources = dict.fromkeys(FEEDS, "") if stop and not feed else choose_sources(feed or (), folder)
+    feeds = asyncio.run(until_interrupted(run_sync(sources, replace=replace, stop=stop, wait=wait)))
+    if feeds is None:
+        raise CommandError("Stopped waiting. The load continues whenever Runlane runs.", ExitCode.INTERRUPTED)
+    rows = [asdict(each) for each in feeds]
+    if as_json:
+        print_json({"items": rows})
+    else:
+        print_rows(rows, FEED_COLUMNS)
+    for each in feeds:
+        if each.skipped and each.status == "loaded":
+            note(f"warning: Malformed entries of {each.name} were skipped: {each.skipped}. {each.warning}")
+    if not stop and (failed := [f"{each.name}: {each.error}" for each in feeds if each.status == "failed"]):
+        raise CommandError("\n".join([*failed, "Any previous data stays in use."]), ExitCode.CHECK_FAILED)
+
+
+@app.command("feeds")
+def list_feeds(as_json: JsonFlag = False) -> None:
+    """List the public feeds with their size and age."""
+    with open_client() as client:
+        feeds = get_field(client.get(PATH), "feeds", list[Json])
+    if as_json:
+        print_json({"items": feeds})
+    elif feeds:
+        print_rows(feeds, FEED_COLUMNS)
+    else:
+        note("No public feeds are loaded. Run `runlane knowledge sync`.")
 
 
 @app.command("add")

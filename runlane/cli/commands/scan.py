@@ -70,7 +70,8 @@ def scan(
         typer.Option(
             "--fail-on",
             metavar="SEVERITY",
-            help="Fail on findings at or above: info, low, medium, high, critical.",
+            help="Fail on findings at or above: info, low, medium, high, critical; or on exploited ones. "
+            "Combine them as in high,exploited.",
         ),
     ] = None,
     state: StateDir = None,

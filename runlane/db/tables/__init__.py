@@ -54,7 +54,9 @@ from runlane.db.tables.inventory import (
     vulnerabilities,
 )
 from runlane.db.tables.knowledge import (
-    exposures,
+    advisories,
+    advisory_ranges,
+    feeds,
     knowledge_articles,
     knowledge_artifacts,
     knowledge_claims,
@@ -66,6 +68,7 @@ from runlane.db.tables.knowledge import (
     knowledge_slots,
     knowledge_sources,
     knowledge_subjects,
+    service_coverage,
 )
 from runlane.db.tables.outbound import (
     deliveries,
@@ -128,10 +131,11 @@ from runlane.db.tables.work import (
 )
 
 __all__ = [
+    "advisories", "advisory_ranges",
     "api_keys", "api_replicas", "asset_services", "assets", "audit_archives", "audit_events",
     "blackout_windows", "bus_state", "commands", "config_profiles", "connectors", "daily_statistics",
     "dead_letters", "definition_versions", "deliveries", "delivery_attempts", "delivery_windows",
-    "dispatches", "exclusions", "exposures",
+    "dispatches", "exclusions", "feeds",
     "finding_activity", "finding_counts", "gateway_replicas", "http_responses", "idempotency_keys",
     "integration_secrets", "integrations", "internal_networks", "job_attempts", "job_error_logs",
     "job_histories", "job_results", "jobs",
@@ -146,7 +150,7 @@ __all__ = [
     "project_assets", "project_scopes", "projects", "rate_shares", "rate_waiters", "rates", "run_needs",
     "run_observations", "run_shards", "run_steps",
     "run_targets", "schedule_firings", "schedules", "screenshots", "secrets",
-    "sessions", "sign_in_links",
+    "service_coverage", "sessions", "sign_in_links",
     "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",

@@ -209,34 +209,72 @@ knowledge_articles = table(
     sa.PrimaryKeyConstraint("workspace_id", "subject", "revision"),
 )
 
-# A service that runs a version which an advisory lists as affected.
-exposures = table(
-    "exposures",
-    uuid_pk(),
+# The result of matching a service with advisories. Its exposures are rows of `vulnerabilities`.
+service_coverage = table(
+    "service_coverage",
     workspace_id(),
     required("service_id", sa.Uuid),
-    required("subject", sa.Text),
-    required("product", sa.Text),
-    required("version", sa.Text),
-    required("verdict", sa.Text),
-    nullable("fixed_in", sa.Text),
-    nullable("severity", sa.Text),
-    nullable("exploitation", sa.Text),
-    required("title", sa.Text),
-    required("sources", JSONB),
-    required("opened_at", Timestamp, default=NOW),
-    nullable("closed_at", Timestamp),
-    required(
-        "priority",  # Higher is more urgent. Active exploitation outranks any severity.
-        sa.Integer,
-        sa.Computed(
-            "CASE WHEN exploitation = 'active' THEN 5 ELSE 0 END"
-            " + coalesce(array_position('{low,medium,high,critical}'::text[], severity), 0)",
-            persisted=True,
-        ),
-    ),
-    unique("workspace_id", "service_id", "subject", "product"),
+    required("products", JSONB),  # See `runlane.knowledge.coverage.ProductCoverage`.
+    required("digest", sa.Text),  # Of what was last written, so that an unchanged service is skipped.
+    required("alerted_ids", ARRAY(sa.Uuid)),  # The exposures that an event has reported as open.
+    sa.PrimaryKeyConstraint("workspace_id", "service_id"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
-    index("exposures_by_priority", "workspace_id, priority, subject, id"),
-    index("exposures_subject", "workspace_id, subject"),
+)
+
+# A public feed that an operator has loaded. All workspaces share this table and the next two.
+feeds = table(
+    "feeds",
+    required("name", sa.Text),
+    required("source", sa.Text),  # A URL or a path.
+    required("is_scheduled", sa.Boolean),
+    required("is_replacement", sa.Boolean),  # The next load discards all earlier records.
+    required("status", sa.Text),
+    nullable("item_id", sa.Uuid),  # The only work item that may write to the feed.
+    nullable("error", sa.Text),
+    required("requested_at", Timestamp, default=NOW),
+    nullable("synced_at", Timestamp),
+    nullable("baseline_at", Timestamp),  # The last download that was not a delta.
+    nullable("published_at", Timestamp),  # Of the newest record.
+    required("records", sa.Integer, default="0"),
+    required("active_serial", sa.BigInteger, default="0"),  # Later records are staged, and not matched yet.
+    nullable("digest", sa.Text),  # Of the files of the latest load, which the next columns describe.
+    required("position", sa.Integer, default="0"),  # Entries that have been read.
+    required("skipped", sa.Integer, default="0"),
+    nullable("warning", sa.Text),  # Why the first entry was skipped.
+    sa.PrimaryKeyConstraint("name"),
+)
+
+# One feed's record about a subject; see `runlane.knowledge.feeds.model.Record`.
+advisories = table(
+    "advisories",
+    required("feed", sa.Text),
+    required("serial", sa.BigInteger),
+    required("key", sa.Text),
+    required("subject", sa.Text),
+    required("modified_at", Timestamp),
+    required("title", sa.Text),
+    nullable("severity", sa.Text),
+    nullable("cvss_vector", sa.Text),
+    required("is_exploited", sa.Boolean),
+    nullable("epss_score", sa.Double),
+    required("is_rejected", sa.Boolean),
+    sa.PrimaryKeyConstraint("feed", "serial"),
+    index("advisories_subject", "subject"),
+)
+
+# See `runlane.knowledge.feeds.model.Range`. It has no foreign key, which would be checked row by row.
+advisory_ranges = table(
+    "advisory_ranges",
+    required("feed", sa.Text),
+    required("serial", sa.BigInteger),
+    required("vendor", sa.Text),
+    required("product", sa.Text),
+    required("publisher", sa.Text),
+    required("status", sa.Text),
+    required("versions", sa.Text),
+    required("fixes", sa.Text),
+    required("platforms", sa.Text),
+    required("release", sa.Text),
+    index("advisory_ranges_record", "feed, serial"),
+    index("advisory_ranges_product", "product"),
 )

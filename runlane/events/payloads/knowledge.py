@@ -1,6 +1,5 @@
-"""Payloads of events about the advisory knowledge base and services that run a vulnerable version."""
+"""Payloads of events about the advisory knowledge base."""
 
-from typing import Literal
 from uuid import UUID
 
 from runlane.events.payloads.base import Count, Payload, Text
@@ -31,24 +30,3 @@ class FactChanged(Payload):
     state: Text
     value: Text
     previous: Text
-
-
-class ExposureChanged(Payload):
-    """A service was found to run a vulnerable software version, or no longer runs one.
-
-    `name` identifies the security advisory that lists the version as affected.
-    """
-
-    host: Text
-    port: Count
-    name: Text
-    product: Text
-    version: Text
-    verdict: Literal["affected", "disputed"]
-    severity: Text | None
-    exploitation: Text | None
-    fixed_in: Text | None
-    exposure_id: UUID
-    target_id: UUID
-    asset_id: UUID
-    service_id: UUID

@@ -8,10 +8,9 @@ subjects:
 
 # Ingestion mode by format, such as `pdf: retrieval`. The default is graph.
 modes: {}
-# Whether to skip CVE and OSV records that only give versions of products missing below.
-skip_unknown_products: false
 
-# Only these products are matched with scan results. An alias is a name, vendor/name or ecosystem/name.
+# Products that need aliases or a version scheme, or that are to be found in prose.
+# An alias is a name, vendor/name or ecosystem/name.
 # Schemes: server (the default), openssh, semver, pypi, maven and gem.
 # A scanned version with fewer than `version_parts` parts (default 2) is too vague to match.
 products:
@@ -86,6 +85,8 @@ predicates:
       - '\baffects\s(?:[\w ]{1,40}:\s)?{words}(?P<value>{ranges})'
       - '(?<![\w.])(?P<value>{ranges})(?:\s\(inclusive\))?\s(?:(?:is|are)\s(?:affected|vulnerable)|allows?\s(?:\w+\s){0,5}attack(?:ers?|s)?|(?:has|have|contains?)\san?\s(?:[\w-]+\s){0,4}(?:vulnerability|flaw|overflow|injection))\b'
       - '\b(?:found|discovered|exists)\sin\s{words}(?=before|prior|through|up\sto)(?P<value>{ranges})'
+  unaffected: {title: Unaffected versions, type: range, per_product: true, policy: union}
+  platform: {title: Only on, type: text, per_product: true, policy: union}
   fixed_in:
     title: Fixed in
     type: version

@@ -56,11 +56,11 @@ WHERE {_OF_ASSET} AND o.gone_at IS NULL
   AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 """
 
-# A finding that a user reopened after the closure keeps its status.
+# A finding that a user reopened after the closure keeps its status. Matching resolves exposures.
 _RESOLVE_FINDINGS: Final = f"""
 UPDATE vulnerabilities o SET status = 'resolved', resolved_at = {_PARENT_CLOSED_AT}, triage = NULL
 FROM {_ASSETS}
-WHERE {_OF_ASSET} AND o.{IS_OPEN}
+WHERE {_OF_ASSET} AND o.{IS_OPEN} AND o.verdict IS NULL
   AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
 RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, o.resolved_at AS at
 """

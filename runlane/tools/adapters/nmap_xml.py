@@ -105,6 +105,7 @@ def read_port(port: Element, address: str) -> RawRecord:
         "service": service,
         "product": attribute(port, "service", "product"),
         "version": attribute(port, "service", "version"),
+        "version_info": attribute(port, "service", "extrainfo"),
         "cpe": texts(port, "service/cpe"),
     }
 

@@ -12,7 +12,9 @@ from api.console.routing import find_route
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, anonymous, links_of, select, signed_in, text_of
 from tests.support.console.pages import CONTENT
-from tests.support.console.seed import fill_path
+from tests.support.console.seed import HOSTILE, fill_path
+from tests.support.knowledge.advisories import osv
+from tests.support.knowledge.pipeline import Pipeline
 
 pytestmark = pytest.mark.integration
 SEARCHES: Final = {
@@ -142,3 +144,15 @@ async def test_paging_keeps_filters_and_order(console: ConsoleClient) -> None:
     assert pages == ["h1.test h3.test", "h5.test h7.test", "h9.test"]
     assert "Nothing matches" in text_of(await console.open("/runs?since=2031-01-01T00:00"))
     assert "No open findings" in text_of(await console.open("/findings"))
+
+
+async def test_service_page_shows_exposures_and_coverage(
+    api: ApiHarness, caller: Caller, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await Pipeline(api.pool, caller.workspace_id).add("newer.json", osv(day=2, summary=HOSTILE))
+
+    page = await console.open(f"/inventory/services/{ids['service_id']}")
+
+    assert f"CVE-2099-1000: {HOSTILE.strip()}" in text_of(page)
+    assert "nginx 1.18.0: matched against 1 advisory" in text_of(page)
+    assert_safe(page)

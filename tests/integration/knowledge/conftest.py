@@ -1,4 +1,5 @@
 from collections.abc import Mapping
+from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -15,5 +16,5 @@ def planner() -> Mapping[str, str]:
 
 
 @pytest.fixture
-def pipeline(pool: Pool, workspace_id: UUID) -> Pipeline:
-    return Pipeline(pool, workspace_id)
+def pipeline(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Pipeline:
+    return Pipeline(pool, workspace_id, folder=tmp_path / "downloads")

@@ -85,7 +85,7 @@ async def test_structured_records(
 
     matches: dict[str, dict[str, str]] = {software: {} for software in expected["matches"]}
     for each in await pipeline.exposed():
-        matches[f"{each.product} {each.version}"][each.subject] = each.verdict
+        matches[f"{each.product} {each.version}"][each.check_id] = str(each.verdict)
     assert matches == expected["matches"]
 
     before = await pipeline.snapshot()

@@ -2,17 +2,19 @@
 
 import pytest
 
+from runlane.bus.audit import AuditContext
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
+from runlane.registry.inventory.triage import FindingStatus, update_findings
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
-from tests.support.knowledge.advisories import CVE, kev, osv
+from tests.support.knowledge.advisories import CVE, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.sweep_harness import SweepHarness
 
 pytestmark = pytest.mark.integration
 
 
-async def test_each_change_of_an_advisory_publishes_one_event(pipeline: Pipeline) -> None:
+async def test_events_report_an_exposure_its_exploitation_and_its_end(pipeline: Pipeline) -> None:
     other = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "other"))
     await other.add_service("theirs.test", "nginx/1.24.0")
     await pipeline.add_service("old.test", "nginx/1.24.0")
@@ -25,15 +27,51 @@ async def test_each_change_of_an_advisory_publishes_one_event(pipeline: Pipeline
     (exposure,) = await pipeline.exposed()
     await pipeline.patch(action="pin", subject=CVE, predicate="affected", product="nginx", value="<1.20.0")
 
-    assert (exposure.host, exposure.fixed_in, exposure.publishers) == ("old.test", "1.25.0", ["DB"])
-    events = await pipeline.rows("id, type, data", "outbox", "type LIKE 'exposure.%'")
-    assert [(name, data["severity"], data["exploitation"], data["verdict"]) for _, name, data in events] == [
-        ("exposure.opened", "high", None, "affected"),
-        ("exposure.changed", "high", "active", "affected"),
-        ("exposure.changed", "high", "active", "disputed"),
-        ("exposure.closed", "high", "active", "disputed"),
-    ]
-    assert not await other.rows("id", "exposures")
+    assert (exposure.host, exposure.fixed_in, exposure.verdict) == ("old.test", "1.25.0", "disputed")
+    assert (exposure.severity, exposure.is_exploited) == ("high", True)
+    assert await pipeline.alerts() == [("detected", CVE), ("detected", CVE), ("resolved", CVE)]
+    assert not await other.rows("id", "vulnerabilities")
+
+
+async def test_a_rejection_overrides_other_sources(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add("osv.json", osv())
+
+    await pipeline.add("cve.json", cve(state="REJECTED"))
+
+    assert await pipeline.alerts() == [("detected", CVE), ("resolved", CVE)]
+    assert "Rejected" in str((await pipeline.subject()).article)
+
+
+async def test_documents_can_deny_and_limit_to_a_platform(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0 (Unix)")
+    await pipeline.add("osv.json", osv())
+
+    await pipeline.add("cve.json", cve({"version": "1.24.0", "status": "unaffected"}))
+    assert [each.verdict for each in await pipeline.exposed()] == ["disputed"]
+
+    await pipeline.add("cve.json", cve({"version": "1.24.0"}, platforms=["Windows"]))
+    assert not await pipeline.exposed()
+
+
+@pytest.mark.parametrize(
+    ("status", "after_scan"), [("false_positive",) * 2, ("accepted",) * 2, ("resolved", "open")]
+)
+async def test_triage_applies_to_one_host(pipeline: Pipeline, status: str, after_scan: str) -> None:
+    for host in ("a.test", "b.test"):
+        await pipeline.add_service(host, "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+    first, second = await pipeline.exposed()
+    async with pipeline.session() as session:
+        await update_findings(
+            session.conn, pipeline.workspace_id, [first.id], {"status": FindingStatus(status)}, AuditContext()
+        )
+
+    await pipeline.add("kev.json", kev(1))
+    assert [each.id for each in await pipeline.exposed()] == [second.id]
+
+    await pipeline.rescan()
+    assert (first.id, after_scan) in await pipeline.rows("id, status", "vulnerabilities")
 
 
 async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) -> None:
@@ -46,6 +84,7 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
     for change, is_exposed in (
         ("server = 'nginx/1.25.0'", False),
         ("server = 'nginx/1.9.0'", True),
+        ("server = 'nginx'", True),
         ("closed_at = now()", False),
     ):
         async with pipeline.pool.acquire() as conn, conn.transaction():
@@ -60,11 +99,7 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
 
 async def test_an_unknown_product_matches_once_it_is_bound(pipeline: Pipeline) -> None:
     await pipeline.add_service("a.test", "nginx/1.24.0")
-    source = await pipeline.add("a.json", osv(product="Engine X"))
-    assert source.warnings == [
-        "These products are not in the knowledge pack (the product list), "
-        "so they are not matched with scanned services: engine-x."
-    ]
+    await pipeline.add("a.json", osv(product="Engine X"))
     assert not await pipeline.exposed()
 
     await pipeline.patch(action="bind", type="product", name="Engine X", target="nginx")

@@ -175,12 +175,14 @@ async def test_a_second_pack_needs_no_code(pipeline: Pipeline) -> None:
     assert "'soon'" in (await pipeline.source(source_id)).warnings[0]
 
 
-async def test_a_pack_can_skip_formats_and_unknown_products(pipeline: Pipeline) -> None:
-    await pipeline.configure(pack="extends: security\nskip_unknown_products: true\nmodes: {text: skip}")
+async def test_a_pack_can_skip_formats(pipeline: Pipeline) -> None:
+    await pipeline.configure(pack="extends: security\nmodes: {text: skip}")
 
-    sources = await pipeline.add_all({"a.json": osv(product="other"), "b.txt": b"text", "c.json": osv()})
+    sources = await pipeline.add_all(
+        {"a.json": osv("DB-2", product="other"), "b.txt": b"text", "c.json": osv()}
+    )
 
-    assert [each.status for each in sources.values()] == ["skipped", "skipped", "ingested"]
+    assert [each.status for each in sources.values()] == ["ingested", "skipped", "ingested"]
 
 
 async def test_downloads_are_guarded_limited_and_retried(

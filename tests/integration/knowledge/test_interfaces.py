@@ -35,7 +35,7 @@ async def test_commands_reach_every_kind(
     (tmp_path / "in/bad.json").write_text("{")
     (tmp_path / "in/logo.png").write_bytes(b"\x89PNG\0")
     (tmp_path / "later.json").write_bytes(osv())
-    await pipeline.add_service("legacy.test", "Apache/2.2.22 (Debian)")
+    await pipeline.add_service("legacy.test", "Apache/2.2.22 (Unix)")
 
     async def run(command: str, code: int = 0) -> str:
         result = await terminal.run(*command.split())
@@ -53,7 +53,7 @@ async def test_commands_reach_every_kind(
         assert "failed     https://10.0.0.1/a.json: Address 10.0.0.1 is not allowed" in added
         assert "skipped    in/logo.png: Unsupported format" in added
         assert "4 ingested, 2 failed, 1 skipped." in added
-        row = "2.2.22\tCVE-2099-0001\thigh\tactive\taffected\t2.2.34\tLABDB, lab-vendor"
+        row = "2.2.22\tCVE-2099-0001\thigh\tTrue\taffected\t2.2.34"
         assert row in await run("exposure list --target legacy.test --exploited --severity high")
         assert "- Dissent: `critical` (LABDB [2])" in await run("knowledge show labdb-2099-1")
         assert "CVE-2099-0002\tmedium" in await run("knowledge search openssh timing")
@@ -79,7 +79,7 @@ async def test_commands_reach_every_kind(
         assert "CVE" not in await run("exposure list --exploited")
 
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
-        (kind.name,) for kind in BUILT_IN_KINDS
+        (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"
     }
     audited = await pipeline.rows("data ->> 'action', data ->> 'reason'", "outbox")
     assert {("knowledge.add", None), ("knowledge.patch", "unused")} <= set(audited)
@@ -99,8 +99,8 @@ async def test_exposures_are_paged_by_priority(pipeline: Pipeline, caller: Calle
     await pipeline.add_service("a.test", "nginx/1.24.0")
     await pipeline.add_all({"a.json": osv(severity="critical"), "b.json": osv("DB-2", "low", aliases=[])})
 
-    first = (await caller.http.get("/v1/exposures", params={"limit": 1})).json()
-    second = (await caller.http.get("/v1/exposures", params={"after": first["next"]})).json()
+    first = (await caller.http.get("/v1/findings", params={"limit": 1})).json()
+    second = (await caller.http.get("/v1/findings", params={"after": first["next"]})).json()
 
     assert [each["severity"] for each in first["items"] + second["items"]] == ["critical", "low"]
 
@@ -113,7 +113,7 @@ async def test_mcp_tools_see_only_their_workspace(
     await pipeline.add("a.json", osv())
 
     async with api.caller("theirs") as other_tenant:
-        for tool, arguments in (("list_exposures", {}), ("search_knowledge", {"q": CVE})):
+        for tool, arguments in (("list_findings", {"kind": "exposure"}), ("search_knowledge", {"q": CVE})):
             call = {
                 "jsonrpc": "2.0",
                 "id": 1,
@@ -142,10 +142,20 @@ async def test_reports_and_findings_include_advisories(pipeline: Pipeline, calle
     )
 
     finding = (await caller.http.get(f"/v1/findings/{finding_id}")).json()
-    (exposure,) = (await caller.http.get("/v1/report?format=json")).json()["exposures"]
+    await pipeline.rescan()
+    report = (await caller.http.get("/v1/report?format=json")).json()
+    (exposure,) = [each for each in report["findings"] if each["verdict"]]
+    service = (await caller.http.get(f"/v1/services/{exposure['service_id']}")).json()
     page = (await caller.http.get("/v1/report?format=html")).text
 
     assert (finding["severity"], finding["advisories"][0]["severity"]) == ("low", "high")
-    assert (exposure["host"], exposure["publishers"], exposure["is_confirmed"]) == ("a.test", ["DB"], True)
+    assert (exposure["host"], exposure["sources"][0]["publisher"], exposure["verdict"]) == (
+        "a.test",
+        "DB",
+        "confirmed",
+    )
+    assert service["advisory_coverage"][0] == "nginx 1.24.0: matched against 1 advisory"
+    assert "nginx 1.26.0: matched against 1 advisory (b.test:80)" in page
+    assert "runlane knowledge sync" in page
     assert all(text in page for text in ("Fixed in 1.25.0", "&lt;b&gt;Smuggling", "a.test:80"))
     assert CVE not in (await caller.http.get(f"/v1/report?format=html&target={patched}")).text

@@ -9,7 +9,8 @@ from contextlib import suppress
 import pytest
 
 from runlane.knowledge import maintenance
-from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.kinds import BUILT_IN_KINDS, UPGRADE_INGEST_MODE
+from runlane.work.payloads import ModeUpgrade
 from runlane.work.states import GRACE
 from tests.support.databases import Database
 from tests.support.factories import insert_workspace
@@ -43,6 +44,8 @@ async def queue_remaining_kinds(pipeline: Pipeline) -> None:
         {"action": "pin", "subject": "CVE-2099-0002", "predicate": "severity", "value": "low"}
     )
     async with pipeline.session() as session:
+        (source_id,), *_ = await pipeline.rows("source_id", "knowledge_docs", "is_current")
+        await session.enqueue(UPGRADE_INGEST_MODE, [ModeUpgrade(source_id=str(source_id), mode="graph")])
         await maintenance.request_sweep(session)
         await maintenance.request_reprocessing(session)
 
@@ -80,7 +83,7 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
         await pipeline.submit(name, FILES[name])
     broken = await pipeline.submit("broken.json", b'{"id": "A-1", "modified": "timed out"}')
 
-    for table in ("knowledge_claims", "exposures"):
+    for table in ("knowledge_claims", "vulnerabilities"):
         await kill_worker_in_transaction(pipeline, database, table)
     await drain_queue(pipeline.pool, pipeline.functions, slots=2)
     await queue_remaining_kinds(pipeline)
@@ -88,14 +91,14 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
 
     assert await pipeline.truth() == await undisturbed.truth()
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
-        (kind.name,) for kind in BUILT_IN_KINDS
+        (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"
     }
     assert await pipeline.rows("kind, status", "work_items", "status <> 'done'") == [
-        ("triage_source", "failed")
+        ("ingest_metadata", "failed")
     ]
     assert (await pipeline.source(broken)).reason == "/modified must be an ISO 8601 time, but is 'timed out'."
     assert len(await pipeline.rows("item_id", "work_attempts", "outcome = 'expired'")) >= 2
-    assert len(await pipeline.rows("id", "outbox", "type = 'exposure.opened'")) == 1
+    assert len(await pipeline.rows("id", "outbox", "type = 'vulnerability.detected'")) == 1
 
 
 async def test_every_item_can_be_repeated_but_not_by_another_workspace(pipeline: Pipeline) -> None:

@@ -89,7 +89,7 @@ async def test_asset_is_deleted_with_its_results_and_images(
         return set(await list_objects(sweeps, caller.workspace_id)) == kept
 
     await until(has_only_kept_images)
-    for listing in ("assets", "services", "urls", "findings", "exposures", f"runs/{ids['run_id']}/diff"):
+    for listing in ("assets", "services", "urls", "findings", f"runs/{ids['run_id']}/diff"):
         response = await caller.http.get(f"/v1/{listing}")
         assert response.is_success
         assert "shop.acme.test" not in response.text, listing

@@ -166,13 +166,12 @@ VIOLATIONS = {
     "K2.facts_are_supported": """
         INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state, is_pending)
           VALUES ('{w}', 'A', 'severity', '', ARRAY['low'], 'agreed', false)""",
-    "K3.exposures_have_a_range": """
+    "K3.fixed_exposures_are_closed": """
         INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen)
           VALUES ('{w}', '{w}', '{target}', 'exposed.lab.test', now(), now());
-        INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen)
-          VALUES ('{w}', '{w}', '{w}', 80, 'tcp', now(), now());
-        INSERT INTO exposures (workspace_id, service_id, subject, product, version, verdict, title, sources)
-          VALUES ('{w}', '{w}', 'A', 'nginx', '1.0.0', 'affected', '', '[]')""",
+        INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, verdict,
+                                     first_seen, last_seen)
+          VALUES ('{w}', '{w}', 'A', 'A', 'low', sha256(''), 'fixed', now(), now())""",
 }
 WORK_VIOLATIONS = {
     "I10.one_holder": """

@@ -146,7 +146,9 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         "/integrations", kind="webhook", name=f"SIEM{label}", config={"url": "https://siem.example.com/hook"}
     )
     ids["delivery_id"] = await post(f"/integrations/{ids['integration_id']}/test")
-    await Pipeline(pool, workspace_id).add("advisories/nginx.json", osv(summary=f"Request smuggling{label}"))
+    await Pipeline(pool, workspace_id).add(
+        "advisories/nginx.json", osv(fixed="1.17.0", summary=f"Request smuggling{label}")
+    )
     queue = QueueHarness(pool, workspace_id)
     failed = await queue.add(
         item(1, source=f"advisories/openssh.pdf{label}"), item(2, source="advisories/nginx.pdf")

@@ -2,6 +2,8 @@
 
 import io
 import json
+import tarfile
+import zipfile
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,10 +50,70 @@ def osv(
     return json.dumps(record | changes).encode()
 
 
-def cve(*versions: dict[str, object]) -> bytes:
+def cve(*versions: dict[str, Any], state: str = "PUBLISHED", **product: object) -> bytes:
     affected = {"product": "nginx", "versions": [{"status": "affected"} | each for each in versions]}
-    cna = {"providerMetadata": {"shortName": "vendor"}, "affected": [affected]}
-    return json.dumps({"cveMetadata": {"cveId": CVE}, "containers": {"cna": cna}}).encode()
+    cna = {"providerMetadata": {"shortName": "vendor"}, "affected": [affected | product]}
+    return json.dumps({"cveMetadata": {"cveId": CVE, "state": state}, "containers": {"cna": cna}}).encode()
+
+
+def cpe(name: str = "a:f5:nginx", start: str = "", fixed: str = "", last: str = "") -> dict[str, object]:
+    bounds = {"versionStartIncluding": start, "versionEndExcluding": fixed, "versionEndIncluding": last}
+    criteria = f"cpe:2.3:{name}" + ":*" * (10 - name.count(":"))
+    return {"vulnerable": True, "criteria": criteria} | {key: value for key, value in bounds.items() if value}
+
+
+def nvd(*matches: dict[str, object], on: str = "", entries: int = 1, day: int = 1) -> bytes:
+    """Build an NVD feed. `on` is a CPE that the vulnerable ones must run on or with."""
+    groups = [matches, *([[cpe(on) | {"vulnerable": False}]] if on else [])]
+    nodes = [{"operator": "OR", "negate": False, "cpeMatch": each} for each in groups]
+    record = {
+        "lastModified": f"2024-01-{day:02}T00:00:00.000",
+        "metrics": {"cvssMetricV31": [{"cvssData": {"baseScore": 8.1, "baseSeverity": "HIGH"}}]},
+        "configurations": [{"nodes": nodes} | ({"operator": "AND"} if on else {})],
+    }
+    rows = [{"cve": {"id": f"CVE-2099-{1000 + n}"} | record} for n in range(entries)]
+    return json.dumps({"format": "NVD_CVE", "vulnerabilities": rows}).encode()
+
+
+def debian(package: str, **releases: tuple[str, str]) -> bytes:
+    """Build Debian's tracker data from each release's current and fixed versions."""
+    states = {
+        name: {"repositories": {name: current}}
+        | ({"status": "resolved", "fixed_version": fix} if fix else {"status": "open"})
+        for name, (current, fix) in releases.items()
+    }
+    return json.dumps({package: {CVE: {"releases": states}}}).encode()
+
+
+def ubuntu(package: str, fixes: dict[str, str]) -> bytes:
+    affected = [
+        {
+            "package": {"ecosystem": f"Ubuntu:{release}", "name": package},
+            "ranges": [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fix}]}],
+        }
+        for release, fix in fixes.items()
+    ]
+    return osv(f"UBUNTU-{CVE}", aliases=[], upstream=[CVE], affected=affected)
+
+
+def epss(*scores: float) -> bytes:
+    rows = "".join(f"CVE-2099-{1000 + n},{score},0.5\n" for n, score in enumerate(scores))
+    return f"#model_version:v1,score_date:2024-01-01T00:00:00+0000\ncve,epss,percentile\n{rows}".encode()
+
+
+def zipped(content: bytes, name: str = "cves/a.json") -> bytes:
+    with zipfile.ZipFile(output := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr(name, content)
+    return output.getvalue()
+
+
+def tarred(*contents: bytes) -> bytes:
+    with tarfile.open(fileobj=(output := io.BytesIO()), mode="w") as archive:
+        for number, content in enumerate(contents):
+            member = tarfile.TarInfo(f"osv/cve/{number}.json")
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    return output.getvalue()
 
 
 def kev(entries: int) -> bytes:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from uuid import UUID
@@ -20,8 +21,10 @@ from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.db.pagination import PageRequest
 from runlane.knowledge import exposures, handlers, patches, queries, service, worker
+from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.knowledge.model import ModelConfig
 from runlane.knowledge.session import Session, write_session
+from runlane.registry.inventory.queries import FindingRow, InventoryFilter, list_findings
 from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
@@ -61,11 +64,14 @@ class Pipeline:
     pool: Pool
     workspace_id: UUID
     model: ModelConfig | None = None
+    folder: Path | None = None  # For downloads of feeds.
 
     @property
     def functions(self) -> WorkerFunctions:
         functions = WorkerFunctions()
         worker.register(functions, LOOPBACK, self.model)
+        if self.folder:
+            FeedLoader(self.folder, LOOPBACK).register(functions)
         return functions
 
     @property
@@ -199,16 +205,26 @@ class Pipeline:
                  INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
                  VALUES ($1, $2, $3, now(), now()) RETURNING id
                )
-               INSERT INTO asset_services (workspace_id, asset_id, port, protocol, server, first_seen,
-                                           last_seen)
-               SELECT $1, id, 80, 'tcp', $4, now(), now() FROM asset""",
-            *(self.workspace_id, target_id, host, server),
+               INSERT INTO asset_services (workspace_id, asset_id, port, protocol, server, banner,
+                                           first_seen, last_seen)
+               SELECT $1, id, 80, 'tcp', $4, $5, now(), now() FROM asset""",
+            *(self.workspace_id, target_id, host),
+            *((None, server) if server.startswith(("SSH-", "220")) else (server, None)),
         )
         return target_id
 
-    async def exposed(self) -> list[exposures.ExposureRow]:
+    async def exposed(self) -> list[FindingRow]:
         async with self.pool.acquire() as conn:
-            everything = exposures.ExposureFilter()
-            return (
-                await exposures.list_exposures(conn, self.workspace_id, everything, PageRequest(200))
-            ).items
+            page = await list_findings(conn, self.workspace_id, InventoryFilter(), PageRequest(200))
+        return [each for each in page.items if each.verdict and each.status == "open"]
+
+    async def rescan(self, change: str = "port = port") -> None:
+        """Apply an SQL assignment to all services, as a scan would."""
+        async with self.session() as session:
+            await session.conn.execute(f"UPDATE asset_services SET last_seen = clock_timestamp(), {change}")  # noqa: S608
+            await exposures.match(session)
+
+    async def alerts(self) -> list[tuple[str, str]]:
+        """Return the verb and subject of each event about a finding."""
+        events = await self.rows("id, type, data", "outbox", "type LIKE 'vulnerability.%'")
+        return [(name.partition(".")[2], data["check_id"]) for _, name, data in events]

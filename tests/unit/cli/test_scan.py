@@ -157,12 +157,26 @@ def test_private_resolver_must_be_allowed(tmp_path: Path) -> None:
     assert result.err.endswith("--allow ::1/128\n")
 
 
-@pytest.mark.parametrize(("fail_on", "code"), [(None, 0), ("critical", 0), ("HIGH", 10), ("low", 10)])
-def test_fail_on_includes_higher_severities(fail_on: str | None, code: int) -> None:
-    severities = {"critical": 0, "high": 1, "medium": 0, "low": 0, "info": 0}
-    report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "severities": severities}
+@pytest.mark.parametrize(
+    ("fail_on", "verdict", "code"),
+    [
+        (None, "affected", 0),
+        ("critical", "affected", 0),
+        ("HIGH", "possible", 10),
+        ("low", "possible", 10),
+        ("exploited", "affected", 10),
+        ("critical,exploited", "possible", 0),
+        ("exploited,possible", "possible", 10),
+    ],
+)
+def test_fail_on_counts_severe_or_exploited_findings(fail_on: str | None, verdict: str, code: int) -> None:
+    findings = [
+        {"severity": "high", "verdict": None, "is_exploited": False},
+        {"severity": "low", "verdict": verdict, "is_exploited": True},
+    ]
+    report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "findings": findings}
 
-    assert exit_code(report, parse_request(["a.test"], fail_on=fail_on).failing_severities) == code
+    assert exit_code(report, parse_request(["a.test"], fail_on=fail_on).fail_on) == code
 
 
 @pytest.mark.parametrize(

@@ -35,11 +35,11 @@ LANES = {
     Lane.PROJECTION: ("inventory jobs workflows statistics", {"target", "scan"}),
     Lane.NOTIFICATIONS: (
         "inventory jobs workflows workers integrations",
-        {"target", "network", "scan", "project", "dead_letter", "work_item", "exposure"},
+        {"target", "network", "scan", "project", "dead_letter", "work_item"},
     ),
     Lane.INTEGRATIONS: (
         "inventory jobs workflows integrations",
-        {"target", "scan", "project", "work_item", "exposure"},
+        {"target", "scan", "project", "work_item"},
     ),
     Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "asset_group"}),
 }

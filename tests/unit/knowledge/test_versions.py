@@ -2,8 +2,9 @@
 
 import pytest
 
-from runlane.knowledge.matching import Fingerprint, identify, nearest_fix
+from runlane.knowledge.matching import nearest_fix
 from runlane.knowledge.pack import load_pack
+from runlane.knowledge.software import Fingerprint, identify
 from runlane.knowledge.versions import Scheme, VersionRange
 
 
@@ -45,8 +46,11 @@ def test_malformed_ranges_are_rejected(text: str) -> None:
             Fingerprint(server="Apache/2.4.58 (Unix) OpenSSL/1.1.1k"),
             {"apache-httpd": "2.4.58", "openssl": "1.1.1k"},
         ),
-        (Fingerprint(server="Apache/2.4 mod_python/3.3.1"), {}),
-        (Fingerprint(server="Apache-Coyote/1.1", technologies={"Apache Tomcat": "1.1"}), {}),
+        (Fingerprint(server="Apache/2.4 mod_python/3.3.1"), {"mod-python": "3.3.1"}),
+        (
+            Fingerprint(server="Apache-Coyote/1.1", technologies={"Apache Tomcat": "1.1"}),
+            {"apache-coyote": "1.1"},
+        ),
         (Fingerprint(banner="SSH-2.0-OpenSSH_9.6p1 Ubuntu-3ubuntu13"), {"openssh": "9.6p1"}),
         (Fingerprint(banner="220 (vsFTPd 3.0.3)"), {"vsftpd": "3.0.3"}),
         (Fingerprint(technologies={"PHP": "8.2.7-1ubuntu2"}), {"php": "8.2.7"}),
@@ -59,7 +63,9 @@ def test_malformed_ranges_are_rejected(text: str) -> None:
 def test_software_is_identified_only_by_exact_versions(
     fingerprint: Fingerprint, expected: dict[str, str]
 ) -> None:
-    assert identify(fingerprint, load_pack(), load_pack().aliases) == expected
+    found = identify(fingerprint, load_pack(), {})
+
+    assert {each.product: each.version for each in found if each.version} == expected
 
 
 def test_nearest_fix_avoids_versions_that_another_source_calls_affected() -> None:

@@ -23,7 +23,7 @@ def _lines(*folders: str) -> Iterator[tuple[str, str]]:
     "pattern",
     [
         # Archive entries can escape the destination directory.
-        r"\b(zipfile|tarfile|unpack_archive)\b",
+        r"\b(extractall|unpack_archive)\b",
         # A shell would interpret target names.
         r"shell=True|\bos\.system\(|create_subprocess_shell",
         # These return the transaction's start time, so a new lease could already be expired.
@@ -33,6 +33,13 @@ def _lines(*folders: str) -> Iterator[tuple[str, str]]:
 )
 def test_source_has_no_forbidden_pattern(pattern: str) -> None:
     assert [place for place, line in _lines(*PRODUCT) if re.search(pattern, line)] == []
+
+
+def test_only_feeds_open_archives_and_they_extract_nothing() -> None:
+    users = {place.split(":")[0] for place, line in _lines(*PRODUCT) if re.search(r"\b(zip|tar)file\b", line)}
+
+    assert users == {"runlane/knowledge/feeds/files.py"}
+    assert ".extract(" not in (ROOT / users.pop()).read_text()
 
 
 def test_possessive_groups_are_atomic() -> None:

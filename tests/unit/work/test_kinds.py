@@ -27,6 +27,7 @@ PRIORITIES = {
     "tm_resolve_slot": 8,
     "tm_commit": 8,
     "freshness_sweep": 1,
+    "sync_feed": 1,
 }
 """Source: work queue specification, "Priority"."""
 
@@ -51,7 +52,7 @@ def test_priorities_match_the_specification() -> None:
 
 
 def test_built_in_kinds_have_unique_names() -> None:
-    assert len({kind.name for kind in BUILT_IN_KINDS}) == len(BUILT_IN_KINDS) == 18
+    assert len({kind.name for kind in BUILT_IN_KINDS}) == len(BUILT_IN_KINDS) == 19
 
 
 def test_extraction_lane_has_only_the_planning_and_extracting_kinds() -> None:

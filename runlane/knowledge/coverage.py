@@ -1,0 +1,70 @@
+"""What advisories could say about each service, so that "not checked" does not look like "safe"."""
+
+from collections.abc import Collection
+from datetime import UTC, datetime
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import select
+from typing_extensions import TypedDict
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import service_coverage
+from runlane.knowledge.feeds.model import FEEDS
+from runlane.knowledge.feeds.service import list_statuses
+
+NOT_MATCHED: Final = "not matched with advisories"
+
+
+class ProductCoverage(TypedDict):
+    """A product on a service, its version or empty text, and the number of advisories about the product."""
+
+    product: str
+    version: str
+    advisories: int
+
+
+def _describe_product(entry: ProductCoverage) -> str:
+    if not entry["version"]:
+        return f"{entry['product']}: version unknown"
+    count = entry["advisories"]
+    matched = f"matched against {count} {'advisory' if count == 1 else 'advisories'}"
+    return f"{entry['product']} {entry['version']}: {matched if count else 'no data for this product'}"
+
+
+async def describe_services(
+    conn: Connection, workspace_id: UUID, service_ids: Collection[UUID]
+) -> dict[UUID, list[str]]:
+    """Return, for each matched service, one phrase per product, such as `nginx: version unknown`."""
+    statement = select(*service_coverage.c["service_id", "products"]).where(
+        service_coverage.c.workspace_id == workspace_id,
+        query.any_of(service_coverage.c.service_id, service_ids),
+    )
+    return {
+        service_id: [_describe_product(each) for each in products] or ["product unknown"]
+        for service_id, products in await query.fetch_records(conn, statement)
+    }
+
+
+async def describe_data(conn: Connection) -> str:
+    """Return sentences that give the age of each public feed, or the command that loads it."""
+    ages = {}
+    for feed in await list_statuses(conn):
+        if feed.published_at:
+            days = max(0, (datetime.now(UTC) - feed.published_at).days)
+            age = {0: "under a day", 1: "1 day"}.get(days, f"{days} days")
+            failure = " (the last update failed)" if feed.status == "failed" else ""
+            ages[feed.name] = f"{FEEDS[feed.name].title} {age}{failure}"
+    if not ages:
+        return "Versions were not checked against public advisories. Load them with `runlane knowledge sync`."
+    text = f"Age of the advisory data: {', '.join(ages.values())}."
+    if missing := [feed.title for name, feed in FEEDS.items() if feed.url and name not in ages]:
+        text += f" Not loaded: {', '.join(missing)}. Run `runlane knowledge sync`."
+    return text
+
+
+async def describe_service(conn: Connection, workspace_id: UUID, service_id: UUID) -> list[str]:
+    """Return the phrases of one service, followed by the age of the data."""
+    phrases = await describe_services(conn, workspace_id, [service_id])
+    return [*phrases.get(service_id, [NOT_MATCHED]), await describe_data(conn)]

@@ -1,0 +1,226 @@
+"""Conversion of each feed's entries to records. An entry of the wrong shape raises `MalformedDocument`.
+
+Each reader also takes the time to use if the entry has none.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from runlane.knowledge import model, readers
+from runlane.knowledge.feeds.model import Range, RangeStatus, Record, split_product
+from runlane.knowledge.model import Bundle, DocumentFormat, SourceRank, one_line
+from runlane.knowledge.pack import load_pack, normalize_product
+from runlane.knowledge.readers import CVE_ID, Json
+from runlane.knowledge.software import name_system
+from runlane.knowledge.versions import VersionRange
+from runlane.tools.products import Cpe, parse_cpe
+
+_BOUNDS: Final = {
+    "versionStartIncluding": ">=",
+    "versionStartExcluding": ">",
+    "versionEndIncluding": "<=",
+    "versionEndExcluding": "<",
+}
+_UBUNTU_RELEASE: Final = re.compile(r"Ubuntu:(?:Pro:)?(\d\d\.\d\d)(?::LTS)?")
+_KERNEL: Final = re.compile(r"linux(?:-.*)?")  # Most of the distributions' data, and no service reveals it.
+
+
+def _severity(label: str) -> str | None:
+    return label.lower() if label.lower() in ("none", "low", "medium", "high", "critical") else None
+
+
+def _read_nvd(entry: Json, time: datetime) -> Iterator[Record]:
+    """Source: NVD, CVE API 2.0 schema."""
+    cve = entry["cve"] or entry
+    subject = cve["id"].identifier(CVE_ID)
+    metrics = [each for name in ("V31", "V40", "V30", "V2") for each in cve["metrics"][f"cvssMetric{name}"]]
+    metric = metrics[0] if metrics else Json(None)
+    versions: dict[Range, list[str]] = defaultdict(list)
+    for cpe, match, platforms in _find_vulnerable(cve["configurations"]):
+        text = " ".join(sign + match[key].text for key, sign in _BOUNDS.items() if match.value.get(key))
+        text = text or (f"={cpe.release}" if cpe.version else ">=0")
+        with suppress(ValueError):  # A name such as `R32`, which no scanned version can equal.
+            VersionRange.parse(text, "server")
+            names = normalize_product(cpe.vendor), normalize_product(cpe.product)
+            versions[Range(*names, "NVD", "affected", "", platforms=platforms)].append(text)
+    joined = {key: " | ".join(dict.fromkeys(texts)) for key, texts in versions.items()}
+    yield Record(
+        subject,
+        subject,
+        cve["lastModified"].time or time,
+        one_line(next((each["value"].text for each in cve["descriptions"]), "")),
+        _severity((metric["cvssData"]["baseSeverity"] or metric["baseSeverity"]).text),
+        metric["cvssData"]["vectorString"].text[:200] or None,
+        is_rejected=cve["vulnStatus"].text == "Rejected",
+        ranges=tuple(key._replace(versions=text, fixes=_find_fixes(text)) for key, text in joined.items()),
+    )
+
+
+def _find_fixes(versions: str) -> str:
+    """Return the excluded upper bounds, except those that are also listed, as in `<9.3 | =9.3p1`."""
+    listed = re.findall(r"(?<!<)=([\d.]+)(?:p\d+)?(?!\S)", versions)
+    return " ".join(fix for fix in re.findall(r"<(\d\S*)", versions) if fix not in listed)
+
+
+def _find_vulnerable(configurations: Json) -> Iterator[tuple[Cpe, Json, str]]:
+    """Yield each vulnerable CPE, its match and the platforms that it must run on or with."""
+    for configuration in configurations:
+        nodes = [
+            node for node in configuration["nodes"] if not node["negate"] and not configuration["negate"]
+        ]
+        matches = [(parse_cpe(each["criteria"].text), each) for node in nodes for each in node["cpeMatch"]]
+        is_joint = any(each["operator"].text == "AND" for each in (configuration, *nodes))
+        required = [cpe for cpe, match in matches if is_joint and not match["vulnerable"]]
+        names = {(each.part == "o" and name_system(each.product)) or each.product for each in required}
+        platforms = " ".join(sorted(names)[:20])
+        is_hardware = all(each.part == "h" for each in required)
+        for cpe, match in matches:
+            if match["vulnerable"]:
+                # Firmware implies its hardware.
+                own = "" if is_hardware and cpe.part == "o" else platforms
+                yield cpe, match, own or (cpe.target_sw and name_system(cpe.target_sw))
+
+
+def _read_document(entry: Json, time: datetime) -> Iterator[Record]:
+    """Read a CVE JSON 5 or OSV record with the readers of a workspace's documents."""
+    kind = DocumentFormat.CVE if entry["cveMetadata"] else DocumentFormat.OSV
+    metadata, bundle = readers.read_metadata(entry, kind), Bundle()
+    (readers.read_cve if kind is DocumentFormat.CVE else readers.read_osv)(
+        entry, metadata, load_pack(), bundle
+    )
+    key = metadata.record_id or ""
+    for subject in sorted({each.subject for each in bundle.candidates}) or [key]:
+        claims = [each for each in bundle.candidates if each.subject == subject and not metadata.is_withdrawn]
+        values: dict[tuple[str, ...], list[str]] = defaultdict(list)
+        for each in claims:
+            values[
+                (each.predicate, each.product, each.publisher) if each.product else (each.predicate,)
+            ].append(each.value)
+        unread = {product for _, product in bundle.unreadable_ranges if not metadata.is_withdrawn}
+        unread -= {each.product for each in claims}
+        ranges = [Range(*split_product(product), key, "approximate", ">=0") for product in sorted(unread)]
+        for each in claims:
+            if each.predicate in (model.AFFECTED, model.UNAFFECTED):
+                is_rough = each.rank is SourceRank.ANALYST or re.fullmatch(r">=(\S+) <=\1", each.value)
+                status: RangeStatus = "approximate" if is_rough else "affected"
+                ranges.append(
+                    Range(
+                        *split_product(each.product),
+                        one_line(each.publisher),
+                        "unaffected" if each.predicate == model.UNAFFECTED else status,
+                        each.value,
+                        " ".join(values[model.FIXED_IN, each.product, each.publisher]),
+                        " ".join(values[model.PLATFORM, each.product, each.publisher]),
+                    )
+                )
+        yield Record(
+            key,
+            subject,
+            metadata.modified_at or time,
+            metadata.title,
+            next(iter(values[model.SEVERITY,]), None),
+            next((vector[:200] for vector in values[model.CVSS,]), None),
+            is_exploited="active" in values[model.EXPLOITATION,],
+            is_rejected=metadata.is_withdrawn and kind is DocumentFormat.CVE,
+            ranges=tuple(ranges),
+        )
+
+
+def _name_package(name: str) -> str:
+    """Return the product of a source package such as `exim4`, `mysql-8.0` or `proftpd-dfsg`."""
+    return normalize_product(re.sub(r"-dfsg$|-?[\d.]+$", "", name[:100]))
+
+
+def _read_debian(entry: Json, time: datetime) -> Iterator[Record]:
+    """Read one issue of one package. Source: the Debian security tracker's JSON export."""
+    package, issue, ranges = entry["package"].text[:100], entry["issue"], []
+    if _KERNEL.fullmatch(package) or entry["id"].text.startswith("TEMP-"):
+        return
+    for release, state in issue["releases"].items() if issue["releases"] else ():
+        fix = state["fixed_version"].text[:100]
+        status: RangeStatus = "unimportant" if state["urgency"].text == "unimportant" else "affected"
+        if fix == "0":
+            fix, status = "", "unaffected"
+        elif not fix and state["status"].text != "open":
+            status = "undetermined"
+        if release != "sid":  # It ships every new version, which would then all seem to be Debian's.
+            shipped = " ".join(sorted({each.text for _, each in state["repositories"].items()}))
+            ranges.append(
+                Range(
+                    "debian",
+                    _name_package(package),
+                    "Debian",
+                    status,
+                    shipped,
+                    fix,
+                    release=one_line(release),
+                )
+            )
+    yield Record(
+        package,
+        entry["id"].identifier(CVE_ID),
+        time,
+        one_line(issue["description"].text),
+        ranges=tuple(ranges),
+    )
+
+
+def _read_ubuntu(entry: Json, time: datetime) -> Iterator[Record]:
+    """Read one of Canonical's OSV records. Its security notices only repeat the records about CVEs."""
+    metadata, ranges = readers.read_metadata(entry, DocumentFormat.OSV), []
+    key = metadata.record_id or ""
+    if key.startswith(("USN-", "LSN-")):
+        return
+    priority = next((each["score"].text for each in entry["severity"] if each["type"].text == "Ubuntu"), "")
+    status: RangeStatus = "unimportant" if priority == "negligible" else "affected"
+    for affected in () if metadata.is_withdrawn else entry["affected"]:
+        package = affected["package"]["name"].text
+        if not _KERNEL.fullmatch(package) and (
+            release := _UBUNTU_RELEASE.fullmatch(affected["package"]["ecosystem"].text)
+        ):
+            fixes = [
+                event["fixed"] for each in affected["ranges"] for event in each["events"] if event["fixed"]
+            ]
+            fix = fixes[-1].text[:100] if fixes else ""
+            shipped = fix or " ".join(each.text for each in list(affected["versions"])[-1:])
+            ranges.append(
+                Range("ubuntu", _name_package(package), "Ubuntu", status, shipped, fix, release=release[1])
+            )
+    ids = {key.removeprefix("UBUNTU-"), *(each.text for each in entry["upstream"])}
+    for subject in sorted(filter(CVE_ID.fullmatch, ids))[: readers.MAX_ALIASES]:
+        yield Record(
+            key,
+            subject,
+            metadata.modified_at or time,
+            metadata.title,
+            _severity(priority),
+            ranges=tuple(ranges),
+        )
+
+
+def _read_kev(entry: Json, time: datetime) -> Iterator[Record]:
+    title = one_line(entry["vulnerabilityName"].text)
+    yield Record(
+        "", entry["cveID"].identifier(CVE_ID), entry["dateAdded"].time or time, title, is_exploited=True
+    )
+
+
+def _read_epss(entry: Json, time: datetime) -> Iterator[Record]:
+    if not entry["percentile"] or not 0 <= (score := float(entry["epss"].text)) <= 1:
+        raise entry.error(expected="a CVE ID, a probability and a percentile")
+    yield Record("", entry["cve"].identifier(CVE_ID), entry["date"].time or time, epss_score=score)
+
+
+READERS: Final[dict[str, Callable[[Json, datetime], Iterator[Record]]]] = {
+    "debian": _read_debian,
+    "ubuntu": _read_ubuntu,
+    "kev": _read_kev,
+    "epss": _read_epss,
+    "nvd": _read_nvd,
+    "cve": _read_document,
+    "osv": _read_document,
+}

@@ -1,0 +1,145 @@
+"""Identification of the software on a scanned service, under the names that advisories use."""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from runlane.knowledge.pack import Pack, normalize_product
+from runlane.tools import products
+from runlane.tools.products import VAGUE_VERSION, Build, Cpe
+
+SYSTEMS: Final = {
+    "windows": r"windows|win32|win64|microsoft-iis",
+    "macos": r"mac.?os|darwin",
+    "bsd": r"(?:free|net|open)bsd",
+    "linux": r"linux|debian|ubuntu|fedora|red ?hat|centos|suse|amazon",
+    "unix": r"unix",
+}
+"""Operating system families, and patterns for their names."""
+
+# Drops a distribution's suffix, as in `8.2.7-1ubuntu2` or `9.6p1 Debian 4`.
+_UPSTREAM: Final = re.compile(
+    r"(?:\d+:)?v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|m)\.?\d+|[a-z]{1,2}\d*\b)?)", re.I | re.ASCII
+)
+# A name includes its prefixes, because `mod_python/3.3.1` is not Python.
+_PRODUCT_TOKEN: Final = re.compile(r"(?<![A-Za-z])([A-Za-z][A-Za-z_-]{0,39})[/_ (]v?(\d[\w.+~-]{0,60})")
+
+
+@dataclass(frozen=True, slots=True)
+class Software:
+    """A product on a service. `version` is empty unless the service reveals all of it."""
+
+    product: str
+    names: frozenset[str]
+    cpes: frozenset[tuple[str, str]]  # Vendor and product.
+    is_known: bool  # Its vendor is known, so another vendor's product of the same name is a different one.
+    version: str = ""
+    build: Build = Build()  # noqa: RUF009  # immutable
+    system: str = ""
+
+    @property
+    def search_names(self) -> set[str]:
+        return {*self.names, *(product for _, product in self.cpes)}
+
+    def is_made_by(self, vendor: str) -> bool:
+        """Return whether a normalized name, such as `the-exim-project`, is that of the product's vendor."""
+        words = f"-{vendor.replace(',', '').removesuffix('.org')}-"
+        return any(f"-{name}-" in words for name in (*self.names, *(each for each, _ in self.cpes)))
+
+
+@dataclass(frozen=True, slots=True)
+class Fingerprint:
+    """The scan results that describe a service's software."""
+
+    product: str | None = None
+    version: str | None = None
+    cpe: tuple[str, ...] = ()
+    server: str | None = None
+    banner: str | None = None
+    technologies: Mapping[str, str | None] | None = None
+
+
+def name_system(text: str) -> str:
+    """Return the key of `SYSTEMS` that the text mentions, or empty text."""
+    return next((name for name, pattern in SYSTEMS.items() if re.search(pattern, text, re.I)), "")
+
+
+def upstream_version(text: str) -> str:
+    """Return `9.2p1` for `1:9.2p1-2+deb12u3`, or empty text if it does not start with a version."""
+    match = _UPSTREAM.match(text[:64])
+    return match[1] if match else ""
+
+
+def describe_product(name: str, pack: Pack, cpes: Iterable[Cpe] = ()) -> Software:
+    """Collect a product's names from the inventory's normalizer, the pack and a scanner's `cpes`."""
+    usual = products.normalize_product(name)
+    listed = pack.find_product(usual) or pack.find_product(name)
+    aliases = [usual, *((listed, *pack.products[listed].aliases) if listed else ())]
+    cpes = [*cpes, *(cpe for alias in aliases for cpe in products.find_cpes(alias))]
+    pairs = [(cpe.vendor, cpe.product) for cpe in cpes]
+    pairs += [alias.partition("/")[::2] for alias in aliases if "/" in alias]
+    if not pairs and " " in usual:  # As in `Fortinet FortiOS`.
+        pairs.append(usual.partition(" ")[::2])
+    return Software(
+        listed or normalize_product(usual),
+        frozenset(normalize_product(alias) for alias in aliases if "/" not in alias),
+        frozenset((normalize_product(vendor), normalize_product(product)) for vendor, product in pairs),
+        bool(listed or cpes or products.is_known_product(usual)),
+    )
+
+
+def _mentions(fingerprint: Fingerprint, pack: Pack) -> Iterator[tuple[str, str, Build, list[Cpe]]]:
+    """Yield names with their versions, builds and CPEs. HTTP responses are newest, so they come first."""
+    server, banner = fingerprint.server or "", fingerprint.banner or ""
+
+    def find_build(version: str) -> Build:
+        # Text before the version may be a host name such as `debian`.
+        remarks = banner.partition(version)[2].partition("\n")[0][:60] if version else ""
+        return max(products.find_build(version), products.find_build(remarks))
+
+    for name, version in _PRODUCT_TOKEN.findall(server):
+        yield name, version, max(find_build(version), Build(products.find_build(server).distribution)), []
+    if products.is_known_product(server):
+        yield server, "", Build(), []
+    for name, version in (fingerprint.technologies or {}).items():
+        yield name, version or "", products.find_build(version or ""), []
+    cpes = [products.parse_cpe(each) for each in fingerprint.cpe]
+    if fingerprint.product:
+        version = fingerprint.version or ""
+        own = [cpe for cpe in cpes[:1] if cpe.part == "a" and version.startswith(cpe.version)]
+        builds = [Build(cpe.vendor, cpe.update) for cpe in cpes if cpe.part == "o" and not cpe.product]
+        yield fingerprint.product, version, max([find_build(version), *builds]), own
+        cpes = cpes[len(own) :]
+    for cpe in cpes:
+        if cpe.version and cpe.product != "linux_kernel":
+            yield pack.find_product(f"{cpe.vendor}/{cpe.product}") or cpe.product, cpe.release, Build(), [cpe]
+    for name, version in _PRODUCT_TOKEN.findall(banner.partition("\n")[0][:200]):
+        if pack.find_product(name) or products.is_known_product(name):
+            yield name, version, find_build(version), []
+
+
+def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> list[Software]:
+    """Return each product that a service runs. `aliases` has the names that analysts have bound."""
+    found: dict[str, Software] = {}
+    hints = [fingerprint.server or "", *(each for each in fingerprint.cpe if each.startswith("cpe:/o"))]
+    system = "windows" if "for_Windows" in (fingerprint.banner or "") else name_system(" ".join(hints))
+    for reported, reported_version, build, cpes in _mentions(fingerprint, pack):
+        name, text = products.normalize_software(reported, reported_version)
+        is_fork = name != products.normalize_product(reported)
+        new = describe_product(aliases.get(normalize_product(name), name), pack, () if is_fork else cpes)
+        version = "" if re.search(VAGUE_VERSION, text or "") else upstream_version(text or "")
+        parts = pack.products[new.product].version_parts if new.product in pack.products else 2
+        new = replace(new, version=version if version.count(".") + 1 >= parts else "", build=build)
+        old = found.get(new.product, new)
+        first = old if old.version else new
+        best = max(each.build for each in (old, new) if each.version == first.version)
+        found[new.product] = replace(
+            first,
+            names=first.names | {alias for alias, target in aliases.items() if target == new.product},
+            cpes=old.cpes | new.cpes,
+            is_known=old.is_known or new.is_known,
+            build=best,
+            system=name_system(best.distribution) or system,
+        )
+    return list(found.values())

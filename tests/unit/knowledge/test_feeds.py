@@ -1,0 +1,270 @@
+"""From a feed's file and a service's banner to a verdict. The ranges are those of the named CVEs."""
+
+import gzip
+import json
+import lzma
+from pathlib import Path
+from xml.etree.ElementTree import Element, SubElement
+
+import pytest
+
+from runlane.knowledge import cvss
+from runlane.knowledge.feeds import files
+from runlane.knowledge.feeds.model import FeedFiles, Record
+from runlane.knowledge.matching import Statement, assess
+from runlane.knowledge.model import MalformedDocument
+from runlane.knowledge.pack import load_pack
+from runlane.knowledge.software import Fingerprint, identify
+from runlane.tools.adapters.nmap_xml import read_port
+from runlane.tools.records import parse_port_record
+from tests.support.knowledge.advisories import cpe, cve, debian, nvd, osv, tarred, ubuntu, zipped
+
+
+def read(folder: Path, content: bytes, name: str = "data.json") -> list[Record]:
+    (path := folder / name).write_bytes(content)
+    batches = list(files.read_batches(files.detect_feed(path) or "", FeedFiles(str(path), str(folder))))
+    assert not any(batch.problems for batch in batches)
+    return [record for batch in batches for record in batch.records]
+
+
+def nmap(product: str, version: str, name: str = "", extrainfo: str = "") -> Fingerprint:
+    port = Element("port", portid="1", protocol="tcp")
+    SubElement(
+        SubElement(port, "service", product=product, version=version, extrainfo=extrainfo), "cpe"
+    ).text = name
+    record = parse_port_record(read_port(port, "192.0.2.1"))
+    return Fingerprint(record.product, record.version, record.cpe)
+
+
+MARIADB = nmap("MySQL", "5.5.5-10.11.19-MariaDB-0+deb12u1", "cpe:/a:mysql:mysql:5.5.5-10.11.19-mariadb")
+SSH = "SSH-2.0-OpenSSH_"
+APACHE = {"vendor": "Apache Software Foundation", "product": "Apache HTTP Server"}
+WINDOWS_ONLY: dict[str | Fingerprint, str] = {
+    "Apache/2.4.58 (Ubuntu)": "",
+    "Apache/2.4.58 (Unix)": "",
+    "Apache/2.4.58 (Win64)": "affected",
+    "Apache/2.4.58": "possible",
+}
+CASES: dict[str, tuple[list[bytes], dict[str | Fingerprint, str]]] = {
+    "CVE-2024-6387 in distributions": (
+        [
+            nvd(cpe("a:openbsd:openssh", "8.5", "9.8")),
+            debian(
+                "openssh", bookworm=("1:9.2p1-2+deb12u10", "1:9.2p1-2+deb12u3"), bullseye=("1:8.4p1-5", "0")
+            ),
+            ubuntu("openssh", {"24.04:LTS": "1:9.6p1-3ubuntu13.3", "22.04:LTS": "1:8.9p1-3ubuntu0.10"}),
+        ],
+        {
+            f"{SSH}9.2p1 Debian-2+deb12u10": "fixed",
+            f"{SSH}9.2p1 Debian-2+deb12u3": "fixed",
+            f"{SSH}9.2p1 Debian-2+deb12u2": "affected",
+            f"{SSH}9.2p1 Debian-2": "affected",
+            f"{SSH}8.4p1 Debian-5+deb11u1": "",
+            f"{SSH}9.6p1 Ubuntu-3ubuntu13.11": "fixed",
+            f"{SSH}9.6p1 Ubuntu-3ubuntu13": "affected",
+            f"{SSH}8.9p1 Ubuntu-3": "affected",
+            f"{SSH}9.0p1 Ubuntu-1ubuntu8.7": "possible",
+            f"{SSH}9.2p1": "possible",
+            f"{SSH}9.7 FreeBSD-20240806": "possible",
+            f"{SSH}9.7": "affected",
+            nmap("OpenSSH", "9.2p1 Debian 2+deb12u10", "cpe:/a:openbsd:openssh:9.2p1"): "fixed",
+            nmap("OpenSSH", "8.9p1 Ubuntu 3ubuntu0.6", extrainfo="Ubuntu Linux; protocol 2.0"): "affected",
+        },
+    ),
+    "only the distribution knows": (
+        [debian("openssh", bookworm=("1:9.2p1-2", ""))],
+        {f"{SSH}9.2p1 Debian-2+deb12u10": "affected", f"{SSH}9.2p1": "possible", f"{SSH}9.7": ""},
+    ),
+    "no revision": (
+        [
+            nvd(
+                *(
+                    cpe(f"a:{name}", fixed="9.0")
+                    for name in ("f5:nginx", "exim:exim", "apache:http_server", "redis:redis")
+                )
+            ),
+            debian("nginx", bookworm=("1.22.1-9+deb12u2", "1.22.1-9+deb12u1"), sid=("1.24.0-1", "")),
+            debian("exim4", bookworm=("4.96-15+deb12u7", "4.96-15+deb12u2")),
+            debian("redis", bookworm=("5:7.0.15-1~deb12u4", "5:7.0.15-1~deb12u2")),
+        ],
+        {
+            "nginx/1.22.1": "possible",
+            "nginx/1.24.0": "affected",
+            "220 mail ESMTP Exim 4.96 Tue": "possible",
+            "220 debian ESMTP Exim 4.95 Tue": "affected",
+            "Apache/2.4.62 (Debian)": "possible",
+            "Apache/2.4.6 (CentOS)": "possible",
+            nmap("Apache httpd", "2.4.62", extrainfo="(Debian)"): "possible",
+            nmap("Redis key-value store", "7.0.15"): "possible",
+        },
+    ),
+    "CVE-2023-38408": (
+        [
+            nvd(cpe("a:openbsd:openssh", fixed="9.3"), cpe("a:openbsd:openssh:9.3:p1")),
+            cve({"version": "n/a"}, product="n/a"),
+        ],
+        {f"{SSH}9.1": "affected", f"{SSH}9.3p1": "affected", f"{SSH}9.3p2": ""},
+    ),
+    "CVE-2018-6789": (
+        [nvd(cpe("a:exim:exim", fixed="4.90.1"))],
+        {"220 Exim 4.90": "affected", "220 Exim 4.90.1": ""},
+    ),
+    "CVE-2019-10149 lists its fix": (
+        [nvd(cpe("a:exim:exim", "4.87", last="4.91")), cve({"version": "4.92"}, product="exim")],
+        {"220 Exim 4.87": "affected", "220 Exim 4.91": "affected", "220 Exim 4.92": ""},
+    ),
+    "any CPE": (
+        [
+            nvd(
+                *map(cpe, ("a:vsftpd_project:vsftpd:2.3.4", "a:proftpd:proftpd:1.3.5", "a:acme:thttpd:2.25")),
+                cpe("a:microsoft:internet_information_services:6.0"),
+                cpe("a:webmin:webmin", last="1.920"),
+            ),
+            nvd(cpe("o:fortinet:fortios", "7.0.0", "7.0.14"), on="h:fortinet:fortigate_6000"),
+        ],
+        {
+            "220 (vsFTPd 2.3.4)": "affected",
+            "220 ProFTPD 1.3.5 Server": "affected",
+            "Microsoft-IIS/6.0": "affected",
+            "MiniServ/1.890": "affected",
+            "thttpd/2.25": "possible",
+            nmap("thttpd", "2.25", "cpe:/a:acme:thttpd:2.25"): "affected",
+            nmap("FortiGate", "", "cpe:/o:fortinet:fortios:7.0.1"): "affected",
+        },
+    ),
+    "MariaDB is not 5.5.5": (
+        [nvd(cpe("a:oracle:mysql", last="8.0.1"), cpe("a:mariadb:mariadb", last="5.5.60"))],
+        {MARIADB: ""},
+    ),
+    "MariaDB keeps its revision": (
+        [
+            nvd(cpe("a:mariadb:mariadb", fixed="10.11.20")),
+            debian("mariadb", bookworm=("1:10.11.19-0+deb12u1",) * 2),
+        ],
+        {
+            MARIADB: "fixed",
+            Fingerprint("MariaDB", "10.11.6", banner="b\n5.5.5-10.11.6-MariaDB-0+deb12u1 x"): "affected",
+        },
+    ),
+    "namesakes": (
+        [
+            nvd(cpe("a:oracle:http_server", fixed="12.0")),
+            cve({"version": "0", "lessThan": "9.0"}, vendor="Plugin Shop"),
+            cve({"version": "0", "lessThan": "9.0"}, vendor="redis", product="redis", collectionURL="pypi"),
+        ],
+        {"Apache/2.4.58": "", "nginx/1.24.0": "", nmap("Redis", "7.0.1"): ""},
+    ),
+    "a CVE's platform": (
+        [cve({"version": "2.4.0", "lessThan": "2.4.62"}, platforms=["Windows"], **APACHE)],
+        WINDOWS_ONLY,
+    ),
+    "an AND node": (
+        [nvd(cpe("a:apache:http_server", fixed="2.4.62"), on="o:microsoft:windows")],
+        WINDOWS_ONLY,
+    ),
+    "a required product": ([nvd(cpe("a:a:b", fixed="2.0"), on="a:f5:nginx")], {"nginx/1.24.0": ""}),
+    "CVE-2024-20994": (
+        [
+            cve(
+                *({"version": "*", "lessThanOrEqual": end} for end in ("8.0.36", "8.3.0")),
+                vendor="Oracle Corporation",
+                product="MySQL Server",
+            )
+        ],
+        {"MySQL/8.0.36": "affected", "MySQL/8.0.40": "", "MySQL/8.2.0": "affected", "MySQL/8.4.0": ""},
+    ),
+    "CVE-2024-23897": (
+        [
+            cve(
+                *(
+                    {"version": start, "lessThan": end, "status": "unaffected"}
+                    for start, end in (("0", "1.606"), ("2.442", "*"), ("2.426.3", "2.426.*"))
+                ),
+                vendor="Jenkins Project",
+                product="Jenkins",
+                defaultStatus="affected",
+            )
+        ],
+        {
+            "Jenkins/2.441": "affected",
+            "Jenkins/2.426.2": "affected",
+            "Jenkins/2.426.3": "",
+            "Jenkins/2.442": "",
+        },
+    ),
+    "an unreadable range": ([cve({"version": "some builds"})], {"nginx/1.24.0": "possible"}),
+    "a vendor's denial": (
+        [osv(), cve({"version": "1.24.0", "status": "unaffected"})],
+        {"nginx/1.24.0": "disputed", "nginx/1.23.0": "affected"},
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_verdicts(case: str, tmp_path: Path) -> None:
+    (contents, expected), pack = CASES[case], load_pack()
+    records = [record for content in contents for record in read(tmp_path, content)]
+    statements = [Statement(record.subject, "", each) for record in records for each in record.ranges]
+    assert len(records) == len(contents)
+
+    def judge(seen: str | Fingerprint) -> str:
+        if isinstance(seen, str):
+            seen = Fingerprint(server=seen) if "/" in seen else Fingerprint(banner=seen)
+        (software,) = [each for each in identify(seen, pack, {}) if each.version]
+        own = [each for each in statements if each.range.product in software.search_names]
+        return " ".join(
+            each.verdict for each in assess(software, own, pack.scheme(software.product)).values() if each
+        )
+
+    assert {seen: judge(seen) for seen in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("metrics", "score", "severity"),
+    [
+        ("AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/VA:H/SC:N/SI:N/SA:N", 9.3, "critical"),
+        ("AV:N/AC:L/AT:N/PR:N/UI:N/VC:N/VI:N/VA:H/SC:N/SI:N/SA:N", 8.7, "high"),
+        ("AV:L/AC:L/AT:P/PR:L/UI:N/VC:N/VI:N/VA:H/SC:N/SI:N/SA:N", 5.7, "medium"),
+        ("AV:N/AC:L/AT:N/PR:N/UI:A/VC:N/VI:N/VA:N/SC:L/SI:L/SA:N", 5.1, "medium"),
+    ],
+)
+def test_cvss_4_gives_a_severity(metrics: str, score: float, severity: str, tmp_path: Path) -> None:
+    vector = f"CVSS:4.0/{metrics}"
+    content = json.loads(osv(database_specific={})) | {"severity": [{"type": "CVSS_V4", "score": vector}]}
+
+    (record,) = read(tmp_path, json.dumps(content).encode())
+
+    assert (cvss.base_score(vector), record.severity) == (score, severity)
+
+
+def test_a_bound_that_is_itself_vulnerable_is_no_fix(tmp_path: Path) -> None:
+    (record,) = read(
+        tmp_path, nvd(cpe("a:a:b", fixed="9.3"), cpe("a:a:b:9.3:p1"), cpe("a:a:b", "9.5", "9.8"))
+    )
+
+    assert [each.fixes for each in record.ranges] == ["9.8"]
+
+
+def test_names_in_an_archive_are_not_paths(tmp_path: Path) -> None:
+    assert read(tmp_path, zipped(zipped(cve()), str(tmp_path / "escaped.zip")))
+    assert [each.name for each in tmp_path.iterdir()] == ["data.json"]
+
+
+DAMAGED = {
+    "premature EOF": nvd(cpe())[:-2],
+    "ended before": gzip.compress(nvd(cpe()))[:-4],
+    "end-of-stream": lzma.compress(tarred(nvd(cpe())))[:-4],
+    "truncated": tarred(cve(), cve())[:1024],
+    "not a zip": zipped(nvd(cpe()))[:-30],
+    "unexpected character": b"<html>Too many requests",
+    "larger than the limit": gzip.compress(b'{"vulnerabilities": ["' + b"a" * 500_000),
+    "nested": zipped(zipped(zipped(zipped(b"{}")))),
+}
+
+
+@pytest.mark.parametrize("reason", DAMAGED)
+def test_damaged_files_fail(reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "MAX_ENTRY_BYTES", 200_000)
+
+    with pytest.raises(MalformedDocument, match=f"nvd.json cannot be read: .*{reason}"):
+        read(tmp_path, DAMAGED[reason], "nvd.json")
