@@ -1,7 +1,8 @@
 """Console pages for viewing and editing scan definitions."""
 
 from collections.abc import Mapping
-from typing import Annotated, Final
+from graphlib import TopologicalSorter
+from typing import Annotated, Any, Final
 from uuid import UUID
 
 import pydantic
@@ -32,8 +33,11 @@ class DefinitionForm(RequestModel):
     """The version that the editor showed."""
 
 
-def _as_yaml(body: Mapping[str, object]) -> str:
-    return yaml.safe_dump({"name": body["name"], **body}, sort_keys=False, allow_unicode=True)
+def _as_yaml(body: Mapping[str, Any]) -> str:
+    # PostgreSQL does not keep the order of keys, so show the steps in the order in which they run.
+    needs = {name: step.get("needs", ()) for name, step in body["jobs"].items()}
+    jobs = {name: body["jobs"][name] for name in TopologicalSorter(needs).static_order()}
+    return yaml.safe_dump({"name": body["name"], **body, "jobs": jobs}, sort_keys=False, allow_unicode=True)
 
 
 @page("/definitions", Scope.RUNS_READ, "Definitions")

@@ -29,7 +29,7 @@ CONTENT: Final = {
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
     "/definitions": "lack httpx, katana, nmap, nuclei, subfinder.",
-    "/definitions/{definition_id}": "run: portprobe",
+    "/definitions/{definition_id}": "name: weekly jobs: subdomains:",
     "/targets": "127.8.0.0/28",
     "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Info 1 Hosts 4 Services 8",
     "/scope": "Host old.acme.test All targets Fragile",
