@@ -323,9 +323,8 @@ async def _build_result(
     tool_id, network_id = context["tool_id"], context["network_id"]
     denied: Mapping[UUID | None, list[str]] = {}
     if context["has_exclusions"]:
-        target_ids = [row["target_id"] for row in rows]
         denied = await exclusions.get_deny_lists(
-            conn, context["workspace_id"], rows[0]["run_id"], target_ids, network_id
+            conn, context["workspace_id"], rows[0]["run_id"], [row["id"] for row in rows], network_id
         )
     options = {
         **context["config"],
@@ -342,8 +341,8 @@ async def _build_result(
     for row in rows:
         spec = row["spec"] | web.get(row["id"], {})
         spec.pop("shared_with", None)  # It can be long, and only the merge needs it.
-        if row["target_id"] in denied:
-            spec["deny"] = denied[row["target_id"]]
+        if row["id"] in denied:
+            spec["deny"] = denied[row["id"]]
         if row["target_id"] in known:
             spec["known_names"] = known[row["target_id"]]
         if context["is_exact"]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import job_targets_sql
 from runlane.registry.policies import exclusions
 from runlane.tools.portlists import format_ports, parse_ports
 from runlane.tools.workloads import PORTS_PER_JOB
@@ -23,13 +24,17 @@ _MAX_BATCHED_TARGETS: Final = 10
 """A job with more targets gets a batch of its own, because a batch is merged in one transaction."""
 _MAX_ALIAS_LINKS: Final = 8
 
-# A job obeys only its own target's policies, and an excluded name must neither block nor receive a scan.
+# A job obeys only its own host's policies, and an excluded name must neither block nor receive a scan.
 _RESTRICTIONS: Final = f"""
-SELECT CASE WHEN {exclusions.is_excluded_sql("j")} THEN j.asset_id
-            WHEN j.target_id IN (SELECT target_id FROM exclusions WHERE workspace_id = $1
-                                 UNION SELECT target_id FROM rates WHERE workspace_id = $1
-                                 UNION SELECT target_id FROM blackout_windows WHERE workspace_id = $1)
-            THEN j.target_id END
+WITH restricted AS (
+  SELECT target_id FROM exclusions WHERE workspace_id = $1
+  UNION SELECT target_id FROM rates WHERE workspace_id = $1
+  UNION SELECT target_id FROM blackout_windows WHERE workspace_id = $1
+)
+SELECT CASE WHEN {exclusions.is_excluded_sql("j")} THEN j.asset_id::text
+            WHEN EXISTS (SELECT FROM restricted WHERE target_id IS NOT NULL) THEN (
+              SELECT string_agg(target_id::text, ' ' ORDER BY target_id) FROM {job_targets_sql("j")} t
+              WHERE target_id IN (SELECT target_id FROM restricted)) END
 FROM (SELECT $1::uuid AS workspace_id, $2::uuid AS run_id, *
       FROM unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::jsonb[])
         WITH ORDINALITY AS u (asset_id, target_id, network_id, spec, position)) j

@@ -20,6 +20,7 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import job_targets_sql
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import blackout_windows, job_histories, targets
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
@@ -115,11 +116,11 @@ def covers_sql(job: str, *, first: int) -> str:
     """
     target, group, tag, network = (f"${first + number}" for number in range(4))
     return f"""(num_nonnulls({target}::uuid, {group}::uuid, {tag}::text, {network}::uuid) = 0
-  OR {job}.target_id = {target} OR {job}.network_id = {network}
-  OR num_nonnulls({group}::uuid, {tag}::text) > 0 AND EXISTS (
+  OR {job}.network_id = {network}
+  OR {network}::uuid IS NULL AND EXISTS (
     SELECT FROM targets t
-    WHERE t.workspace_id = {job}.workspace_id AND t.id = {job}.target_id
-      AND (t.tags @> ARRAY[{tag}::text] OR {in_group_sql("t", group)})))"""
+    WHERE t.workspace_id = {job}.workspace_id AND t.id = ANY (ARRAY{job_targets_sql(job)})
+      AND (t.id = {target} OR t.tags @> ARRAY[{tag}::text] OR {in_group_sql("t", group)})))"""
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"

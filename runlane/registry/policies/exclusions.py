@@ -11,6 +11,7 @@ from uuid import UUID
 
 from runlane.bus import outbox
 from runlane.db.connection import Connection
+from runlane.db.containment import job_targets_sql
 from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
@@ -25,7 +26,7 @@ def covers_sql(job: str) -> str:
     The query must alias the exclusions table as `x`. `job` is its alias for the jobs table.
     """
     return f"""(x.workspace_id IS NULL OR x.workspace_id = {job}.workspace_id)
-  AND (x.target_id IS NULL OR x.target_id = {job}.target_id)
+  AND (x.target_id IS NULL OR x.target_id IN {job_targets_sql(job)})
   AND (x.network_id IS NULL OR x.network_id = {job}.network_id)
   AND {_matches_sql(job)}"""
 
@@ -79,9 +80,14 @@ _SKIP_DISPATCHED: Final = _skip_sql(
 )
 
 _DENIED: Final = f"""
-SELECT kind, value, target_id FROM exclusions
-WHERE (workspace_id IS NULL OR workspace_id = $1) AND (target_id IS NULL OR target_id = ANY($2::uuid[]))
-  AND (network_id IS NULL OR network_id = $3)
+WITH own AS (
+  SELECT kind, value, target_id FROM exclusions
+  WHERE (workspace_id IS NULL OR workspace_id = $1) AND (network_id IS NULL OR network_id = $3)
+)
+SELECT kind, value, NULL::uuid AS job_id FROM own WHERE target_id IS NULL
+UNION SELECT own.kind, own.value, j.id
+  FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM jobs WHERE id = wanted OFFSET 0) j,
+    LATERAL {job_targets_sql("j")} t JOIN own USING (target_id)
 UNION SELECT x.kind, x.value, NULL FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
 ORDER BY kind, value
 """
@@ -107,19 +113,19 @@ async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
 
 
 async def get_deny_lists(
-    conn: Connection, workspace_id: UUID, run_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
+    conn: Connection, workspace_id: UUID, run_id: UUID, job_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
-    """Return the hosts, networks and ports that tools must not scan, as one list per target id.
+    """Return the hosts, networks and ports that tools must not scan, as one list per job id.
 
     Tools receive these entries as their `deny` option. The result may also have the key None, whose entries
-    apply to every target.
+    apply to every job.
 
-    `network_id` is the internal network that all the targets are in, or None if they are not in one.
+    `network_id` is the internal network that all the jobs are in, or None if they are not in one.
     """
     deny_lists: dict[UUID | None, list[str]] = {}
-    for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id, run_id):
+    for row in await conn.fetch(_DENIED, workspace_id, job_ids, network_id, run_id):
         exclusion = Exclusion(ExclusionKind(row["kind"]), row["value"])
-        deny_lists.setdefault(row["target_id"], []).append(exclusion.text)
+        deny_lists.setdefault(row["job_id"], []).append(exclusion.text)
     return deny_lists
 
 
