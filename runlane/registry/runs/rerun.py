@@ -212,20 +212,22 @@ async def rerun_jobs(
 ) -> list[RerunResult]:
     """Apply `rerun_job` to several jobs. The copies from one ended step share one new run.
 
+    If that step failed, the run also has the dependent steps, which the failure kept from running.
     The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target.
     """
+    step = select(run_steps.c.status).filter_by(run_id=jobs.c.run_id, step_id=jobs.c.step_id)
     statement = select(*jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
+    statement = statement.add_columns(step.scalar_subquery())
     statement = statement.where(query.any_of(jobs.c.id, job_ids)).order_by(
         jobs.c.run_id, jobs.c.id
     )  # The lock order.
     results = []
     new_runs: dict[tuple[UUID, str], UUID] = {}
-    for job_id, run_id, step_id in await query.fetch_records(conn, statement):
+    for job_id, run_id, step_id, status in await query.fetch_records(conn, statement):
+        follow, into = status == StepStatus.FAILED, new_runs.get((run_id, step_id))
         with suppress(Conflict, NotFound):
             async with conn.transaction():
-                result = await rerun_job(
-                    conn, workspace_id, job_id, audit, into=new_runs.get((run_id, step_id))
-                )
+                result = await rerun_job(conn, workspace_id, job_id, audit, follow=follow, into=into)
             results.append(result)
             if result.started:
                 new_runs[run_id, step_id] = result.run_id

@@ -121,6 +121,9 @@ async def test_actions_on_all_matches_follow_the_filters_beyond_the_page(
     scanner = FakeScanner(api, await enroll(api.pool, caller.workspace_id))
     await scanner.run_jobs(RunActivities(api.pool, heartbeat_s=30), UUID(ids["open_run_id"]), "ports")
     await console.submit(f"/runs/{ids['open_run_id']}/cancel")
+    await api.pool.execute(
+        "UPDATE run_steps SET status = 'failed' WHERE run_id = $1 AND step_id = 'ports'", ids["open_run_id"]
+    )
     retry, cancel = links_of(await console.open("/jobs?tool=portprobe&limit=1"), "#bulk a")
 
     assert "Queued 4 jobs." in text_of(await console.submit(retry))
@@ -130,6 +133,8 @@ async def test_actions_on_all_matches_follow_the_filters_beyond_the_page(
            WHERE retry_of IS NOT NULL GROUP BY run_id, jobs_total"""
     )
     assert [tuple(row) for row in copies] == [(4, 4)]
+    steps = "SELECT array_agg(s.step_id) FROM jobs JOIN run_steps s USING (run_id) WHERE retry_of IS NOT NULL"
+    assert {"ports", "http", "findings"} <= set(await api.pool.fetchval(steps))
     assert "Cancelled 0 jobs." in text_of(await console.submit(f"{cancel}&status=in_progress"))
     assert (await console.http.get(f"{cancel}&asset={ids['asset_id']}")).status_code == 400
     assert "Cancelled 4 jobs." in text_of(await console.submit(cancel))
