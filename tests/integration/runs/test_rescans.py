@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.statistics import summaries
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.cli import Terminal
@@ -123,3 +124,19 @@ async def test_imported_host_is_scanned_alone_and_once(api: ApiHarness, caller: 
 
     assert (await caller.http.get(retest)).json()["retest"]["result"] == "not_checked"
     assert "cancelled" in (await caller.http.get(rescan)).json()["rescan"]["problems"][0]
+
+
+async def test_retest_is_not_the_last_scan_of_its_target(api: ApiHarness, caller: Caller) -> None:
+    await api.add_target(caller, "lab.test")
+    await Importer(api, caller).run(json_lines(nuclei_result("http://a.lab.test:81/")))
+    first = await api.pool.fetchval("SELECT id FROM job_histories")
+    [finding] = (await caller.http.get("/v1/findings")).json()["items"]
+    retest = UUID((await caller.http.post(f"/v1/findings/{finding['id']}/retest")).json()["run_id"])
+
+    async with api.pool.acquire() as conn, conn.transaction():
+        for runs in ([first, retest], [retest]):
+            await summaries.queue_runs(conn, [(caller.workspace_id, run_id) for run_id in runs])
+            await summaries.apply_queued_runs(conn)
+            assert await conn.fetchval("SELECT last_run_id FROM target_summaries") == first
+        await summaries.rebuild_all(conn)
+        assert await conn.fetchval("SELECT last_run_id FROM target_summaries") == first
