@@ -65,7 +65,7 @@ GC_THRESHOLD: Final = 50_000
 app = typer.Typer(
     name="runlane",
     cls=RootGroup,
-    help="A durable job registry, event bridge and work queue on Temporal.",
+    help="Scan your attack surface, triage findings and run background tasks.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -132,7 +132,7 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """A durable job registry, event bridge and work queue on Temporal."""
+    """Scan your attack surface, triage findings and run background tasks."""
 
 
 @cache
