@@ -87,6 +87,8 @@ def open_engine() -> Iterator[Engine]:
             *(f"{run}/resolv.conf", "dockerd", f"--config-file={run}/daemon.json", f"--pidfile={run}/pid"),
             *(f"--host={env['DOCKER_HOST']}", f"--data-root={FOLDER}/data", f"--exec-root={run}/exec"),
             "--containerd-namespace=runlane-deploy",
+            # In the default parent, all containers together get the CPU share of one process on a busy host.
+            *("--exec-opt=native.cgroupdriver=cgroupfs", "--cgroup-parent=/"),
         )
         engine = Engine(daemon.pid, env)
         wait_until(lambda: daemon.poll() is not None or engine.attempt("docker", "ps").returncode == 0)
