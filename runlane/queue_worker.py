@@ -158,6 +158,11 @@ async def _serve(
     )
     recover = partial(watch_for_dead_workers, pool, lock_folder)
     try:
+        if application:  # Another application may have taken a name since this one was loaded.
+            async with pool.acquire() as conn, conn.transaction():
+                await applications.register_kinds(
+                    conn, application.kinds, incarnation, application.origin, lanes
+                )
         async with WorkExecutor.open(pool, config) as executor:
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(lane)) for lane in ClaimLane]

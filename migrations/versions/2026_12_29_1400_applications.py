@@ -31,7 +31,8 @@ CREATE INDEX work_starts_expiry ON work_starts (kind, expires_at);
 GRANT SELECT, INSERT, UPDATE, DELETE ON work_starts TO runlane_system, runlane_api;
 """
 
-# Row-level security also applies to the function's owner.
+# Row-level security also applies to the function's owner. `public` is not on the search path, because a caller
+# that may create objects there could overload a built-in function and run it as the owner.
 FUNCTION = """
 CREATE POLICY enqueue ON work_items FOR INSERT TO CURRENT_USER WITH CHECK (true);
 CREATE POLICY enqueue ON work_item_details FOR INSERT TO CURRENT_USER WITH CHECK (true);
@@ -39,16 +40,16 @@ CREATE POLICY enqueue ON workspaces FOR SELECT TO CURRENT_USER
   USING (current_setting('runlane.enqueue_in', true) IN (id::text, name));
 
 CREATE FUNCTION runlane_enqueue(workspace text, kind text, payload jsonb DEFAULT '{}', delay interval DEFAULT '0')
-RETURNS uuid LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, public, pg_temp AS $$
+RETURNS uuid LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
   item uuid := uuidv7();
   matches uuid[];
-  spec jsonb := (SELECT k.spec FROM work_kinds k WHERE k.name = kind
+  spec jsonb := (SELECT k.spec FROM public.work_kinds k WHERE k.name = kind
                  ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC LIMIT 1);
   per text := spec ->> 'per';
 BEGIN
   PERFORM set_config('runlane.enqueue_in', workspace, true);
-  matches := ARRAY(SELECT id FROM workspaces WHERE workspace IN (id::text, name) AND deleted_at IS NULL);
+  matches := ARRAY(SELECT id FROM public.workspaces WHERE workspace IN (id::text, name) AND deleted_at IS NULL);
   IF cardinality(matches) <> 1 THEN
     RAISE invalid_parameter_value USING MESSAGE =
       format('%s workspaces match %L. Pass the id of a workspace.', cardinality(matches), workspace);
@@ -62,10 +63,10 @@ BEGIN
     RAISE invalid_parameter_value USING MESSAGE =
       'The payload must be a JSON object with at most 256 KiB, 16 levels and 64-bit numbers.';
   END IF;
-  INSERT INTO work_items (workspace_id, id, kind, lane, status, priority, run_after, limit_key)
+  INSERT INTO public.work_items (workspace_id, id, kind, lane, status, priority, run_after, limit_key)
   VALUES (matches[1], item, kind, spec ->> 'lane', 'runnable', (spec ->> 'priority')::int, clock_timestamp() + delay,
     jsonb_hash_extended(coalesce(payload -> per, spec #> ARRAY['payload_schema', 'properties', per, 'default']), 0));
-  INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
+  INSERT INTO public.work_item_details (workspace_id, item_id, payload, provenance)
   VALUES (matches[1], item, payload, jsonb_build_object('role', session_user));
   PERFORM pg_notify('runlane_work', '');
   RETURN item;

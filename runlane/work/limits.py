@@ -12,7 +12,7 @@ from typing import Final
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.work.kinds import AnyKind
-from runlane.work.model import WorkClaimRequest
+from runlane.work.model import ClaimRef, WorkClaimRequest
 from runlane.work.states import RUNNING_WORK
 
 # `free` is the number of items that a group may still start. Indexes: work_items_leases, work_starts_expiry.
@@ -92,3 +92,9 @@ async def lock_limited_kinds(conn: Connection, request: WorkClaimRequest) -> Wor
     busy = await query.fetch_values(conn, _TRY_LOCKS, [rule["kind"] for rule in request.limits])
     leases = {kind: lease for kind, lease in request.leases.items() if kind not in busy}
     return replace(request, leases=leases, limits=[rule for rule in request.limits if rule["kind"] in leases])
+
+
+async def refund_rate(conn: Connection, ref: ClaimRef) -> None:
+    """Stop counting a claim toward its kind's rate, because the handler was never called."""
+    statement = "DELETE FROM work_starts WHERE workspace_id = $1 AND token = $2"
+    await conn.execute(statement, ref.workspace_id, ref.token)

@@ -29,7 +29,7 @@ from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
 from runlane.work.leases import record_refusal, record_start, release_leases
-from runlane.work.limits import build_rules
+from runlane.work.limits import build_rules, refund_rate
 from runlane.work.model import (
     AttemptOutcome,
     AttemptReport,
@@ -385,6 +385,8 @@ class WorkExecutor:
                 await conn.execute("SET LOCAL lock_timeout = '3s'")
                 if await release_leases(conn, [item.claimed.ref]) and refusal:
                     await record_refusal(conn, item.claimed.ref, refusal)
+                if self._kinds[item.claimed.kind].rate and (refusal or not item.is_submitted):
+                    await refund_rate(conn, item.claimed.ref)
                 await record_usage(conn, [item.usage_report()])
         except DRIVER_ERRORS as error:  # The lease will expire instead.
             self._log.warning("work_release_failed", **item.log_fields, error=type(error).__name__)
@@ -454,7 +456,7 @@ class WorkExecutor:
         def requeue(count: int) -> None:
             recalled = [batch.pop() for _ in range(count)][::-1]
             for item in recalled:
-                item.child = None
+                item.child, item.is_submitted = None, False
             self._busy.difference_update(recalled)
             self._waiting.add(recalled)
             self._fill_slots()
@@ -515,7 +517,7 @@ class WorkExecutor:
         return None
 
     def _prepare(self, item: InFlightItem, child: HandlerProcess) -> Submission:
-        claimed, item.child = item.claimed, child
+        claimed, item.child, item.is_submitted = item.claimed, child, True
         request = AttemptRequest(
             id=claimed.id,
             workspace_id=claimed.workspace_id,

@@ -43,6 +43,7 @@ class InFlightItem:
     is_prefetched: bool = False
     claimed_at: float = field(default_factory=time.monotonic)
     child: HandlerProcess | None = None  # The process that is running the item or will run it next.
+    is_submitted: bool = False  # A process has received the item, so its handler may have been called.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
     is_timed_out: bool = False
     progress: dict[str, object] | None = None  # The latest report, until it is written.

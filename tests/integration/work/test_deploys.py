@@ -11,11 +11,15 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.queue_worker import register_application
+from runlane.queue_worker import register_application, run_queue_worker
 from runlane.settings import Settings
+from runlane.work.applications import register_kinds
+from runlane.work.runner.process import Program
 from runlane_sdk import (
     ApiError,
     Client,
+    Payload,
+    WorkKind,
 )
 from tests.support.waiting import until
 from tests.support.work.work_runner_harness import queue_worker
@@ -148,6 +152,31 @@ async def test_second_application_cannot_take_a_name_in_use(
     await waiting.acancel()
     await register_application(blog)
     assert await pool.fetchval("SELECT array_agg(spec ->> 'application') FROM work_kinds") == ["blog"]
+
+
+async def test_worker_stops_if_its_name_is_taken_while_it_starts(
+    settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def register_both(settings: Settings) -> Program:
+        program = await register_application(settings)
+        async with pool.acquire() as conn:
+            await register_kinds(conn, [WorkKind(name="welcome", payload=Payload)], "rival")
+        return program
+
+    monkeypatch.setattr("runlane.queue_worker.register_application", register_both)
+    with pytest.raises(Invalid, match="so 'shop' cannot define it"):
+        await run_queue_worker(settings.model_copy(update=release(tmp_path, OLD)), asyncio.Event())
+
+
+async def test_refused_item_does_not_count_toward_the_rate(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    await register_application(settings.model_copy(update=release(tmp_path / "2", NEW)))
+    await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
+    readable = await to_thread(client.enqueue, "welcome", {"user": 1})
+    old = release(tmp_path / "1", OLD.replace("@task", "@task(rate='1/hour')"))
+    async with queue_worker(settings, **old):
+        assert await readable.aresult(60) == "en"
 
 
 async def test_reload_survives_a_broken_edit(

@@ -4,6 +4,7 @@ import os
 import signal
 from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -160,6 +161,20 @@ async def test_drain_releases_waiting_and_batched_items(work_runner: RunnerHarne
         assert await outcomes(work_runner, items) == [["released"]] * 8
 
     assert len(work_runner.log_entries("begin")) == 2
+
+
+async def test_only_started_items_count_toward_the_rate(work_runner: RunnerHarness) -> None:
+    kinds: Any = work_runner.program.kinds
+    program = replace(work_runner.program, kinds=tuple(replace(each, rate="3/hour") for each in kinds))
+    items = await enqueue(work_runner, *["hang"] * 3)
+    async with replace(work_runner, program=program).executor() as executor:
+        assert await executor.claim("general") == 3
+        await work_runner.wait_for_log("begin")
+        await until(lambda: len(executor._busy) == 1)  # The others have been recalled.
+        await executor.drain(timedelta(0))
+        assert await outcomes(work_runner, items) == [["released"]] * 3
+
+    assert await work_runner.pool.fetchval("SELECT count(*) FROM work_starts") == 1
 
 
 async def test_waiting_items_yield_to_priority_and_to_the_reserved_slot(work_runner: RunnerHarness) -> None:

@@ -122,6 +122,10 @@ async def test_sql_enqueue_is_part_of_the_transaction(
         await pool.execute(sql, workspace, "shop.send", {})
     conn = await asyncpg.connect(database.owner)
     try:
+        # A caller's overload of a built-in function must not run with the owner's privileges.
+        await conn.execute("BEGIN; CREATE FUNCTION public.cardinality(uuid[]) RETURNS int RETURN 0")
+        assert await conn.fetchval(sql, workspace, "shop.send", "{}")
+        await conn.execute("ROLLBACK")
         for end in ("ROLLBACK", "COMMIT"):
             await conn.execute("BEGIN")
             await conn.execute(sql, workspace, "shop.send", "{}")
