@@ -1,9 +1,12 @@
 """The definitions of kinds of work item: each kind's payload type, class (lane), priority and limits."""
 
 import json
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from enum import StrEnum
+from functools import cache
 from typing import Annotated, Any, Final, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
@@ -158,9 +161,13 @@ class WorkKind(Generic[PayloadT_co]):
         return KindSpec(**settings, payload_schema=self.payload_schema)
 
     def parse(self, text: str) -> PayloadT_co:
-        """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`."""
+        """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`.
+
+        Nested models also reject unknown fields, which an older version of a task would otherwise drop.
+        """
+        is_open = bool(self.on) or _accepts_extra(self.payload)
         try:
-            return self.payload.model_validate_json(text)
+            return self.payload.model_validate_json(text, extra=None if is_open else "forbid")
         except ValidationError as error:
             raise InvalidInput.from_validation(
                 error, f"Invalid payload for {self.name}.", "work.payload"
@@ -188,8 +195,30 @@ class WorkKind(Generic[PayloadT_co]):
             raise InvalidInput(
                 f"The payload cannot be converted to JSON: {error}", code="work.payload"
             ) from None
-        require_unchanged(payload, self.parse(text), "payload")
+        try:
+            received = self.parse(text)
+        except InvalidInput:
+            with suppress(ValidationError):  # Explains a one-way alias better than an unknown field does.
+                require_unchanged(payload, self.payload.model_validate_json(text), "payload")
+            raise
+        require_unchanged(payload, received, "payload")
         return values
+
+
+@cache
+def _accepts_extra(payload: type[Payload]) -> bool:
+    """Return whether a payload class, or a type within it, is set to allow or ignore unknown fields."""
+    pending: list[object] = [payload.__pydantic_core_schema__]
+    while pending:
+        if isinstance(node := pending.pop(), Mapping):
+            if any(
+                node.get(key) in ("allow", "ignore") for key in ("extra_fields_behavior", "extra_behavior")
+            ):
+                return True
+            pending += node.values()
+        elif isinstance(node, list | tuple):
+            pending += node
+    return False
 
 
 def _find_generated_fields(payload: Payload) -> set[str]:

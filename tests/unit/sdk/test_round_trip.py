@@ -162,3 +162,30 @@ def test_secret_in_an_untyped_value_is_refused(runlane_queue: InlineQueue) -> No
         runlane_queue.enqueue(handler(WorkKind(name="a", payload=Payload))(lambda _: SECRET), Payload())
     with pytest.raises(InvalidInput, match="masked"):
         task(name="a")(lambda: current_context().commit(Statement("SELECT $1"), [SECRET])).enqueue()
+
+
+@pytest.mark.parametrize(
+    ("config", "on", "received"),
+    [
+        ({}, (), None),
+        ({"extra": "ignore"}, (), {"id": 1}),
+        ({"extra": "allow"}, (), {"id": 1, "lang": "de"}),
+        ({}, ("asset.discovered",), {"id": 1}),
+    ],
+)
+def test_new_field_of_a_nested_model_is_dropped_only_on_request(
+    config: Any, on: tuple[str, ...], received: object
+) -> None:
+    class Reader(BaseModel):
+        model_config = config
+        id: int
+
+    class Mailing(Payload):
+        readers: list[Reader | None]
+
+    kind, text = WorkKind(name="mail", payload=Mailing, on=on), '{"readers": [{"id": 1, "lang": "de"}]}'
+    if received is None:
+        with pytest.raises(InvalidInput, match="lang: Extra inputs"):
+            kind.parse(text)
+    else:
+        assert kind.parse(text).model_dump() == {"readers": [received]}
