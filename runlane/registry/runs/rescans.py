@@ -22,6 +22,7 @@ from runlane.registry.definitions.model import BUILTIN, Definition, StepDefiniti
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.inventory import history
 from runlane.registry.inventory.queries import get_finding
+from runlane.registry.inventory.triage import OPEN_STATUSES
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
@@ -216,7 +217,11 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
     if run.closed_at is None:
         result, detail = RetestResult.RUNNING, "The retest has not finished."
     elif version:
-        is_affected = finding.last_seen > run.created_at and finding.verdict != "fixed"
+        # An exposure is not updated while its advisory is being processed.
+        is_unchanged = finding.status in OPEN_STATUSES or (
+            finding.version == version and not finding.resolved_at
+        )
+        is_affected = (is_unchanged or finding.last_seen > run.created_at) and finding.verdict != "fixed"
         result = RetestResult.PRESENT if is_affected else RetestResult.FIXED
         detail = f"The service reports {finding.product} {version}."
     elif evidence["is_present"]:

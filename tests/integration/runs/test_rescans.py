@@ -13,6 +13,8 @@ from runlane.statistics import summaries
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.cli import Terminal
+from tests.support.knowledge.advisories import osv
+from tests.support.knowledge.pipeline import Pipeline
 from tests.support.ports import free_port
 from tests.support.registry.importer import Importer
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
@@ -106,6 +108,18 @@ async def test_rescan_reports_what_changed_on_one_host(site: Site, full_deployme
     assert (rescan["code"], rescan["problems"]) == (ExitCode.OK, [])
     assert {row["id"]: row["change"] for row in rescan["changes"]}[site.finding_id] == "returned"
     assert await full_deployment.pool.fetchval(JOBS) == [HOST]
+
+
+@pytest.mark.slow
+async def test_exposure_is_not_fixed_while_its_advisory_is_processed(
+    site: Site, full_deployment: WorkerHarness
+) -> None:
+    pipeline = Pipeline(full_deployment.pool, full_deployment.workspace_id)
+    await pipeline.add("nginx.json", osv(fixed="9.0.0"))
+    [site.finding_id] = [str(each.id) for each in await pipeline.exposed()]
+    await pipeline.pool.execute("UPDATE knowledge_slots SET is_pending = true")
+
+    assert await site.retest() == ("present", ExitCode.CHECK_FAILED, "open")
 
 
 async def test_imported_host_is_scanned_alone_and_once(api: ApiHarness, caller: Caller) -> None:
