@@ -141,12 +141,18 @@ async def test_certificate_and_its_names_reach_only_the_hosts_that_they_belong_t
             ["pending"] * 2,
         ),
         ("rates (workspace_id, target_id, per_second) SELECT workspace_id, id, 50", ["pending"] * 2),
+        (
+            "blackout_windows (workspace_id, tag, starts_at, ends_at) "
+            "SELECT workspace_id, 'shop', now(), now() + interval '1 day'",
+            ["pending"] * 2,
+        ),
     ],
 )
 async def test_name_with_its_own_policy_shares_no_scan(
     merge_harness: MergeHarness, policy: str, statuses: list[str]
 ) -> None:
     target_id = await add_domain(merge_harness, "b.test")
+    await merge_harness.pool.execute("UPDATE targets SET tags = '{shop}' WHERE id = $1", target_id)
     await merge_harness.pool.execute(f"INSERT INTO {policy} FROM targets WHERE id = $1", target_id)
 
     jobs = await start(merge_harness)
