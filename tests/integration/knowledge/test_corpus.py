@@ -30,6 +30,10 @@ async def test_structured_records(
     pipeline: Pipeline, record_property: Callable[[str, object], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
     expected, files = corpus_expectations(), read_files(CORPUS, "cve/*", "osv/*", "kev/*")
+    # The corpus's expectations take no account of release branches and platforms.
+    branches = '">=0 <=18.20.0 | >=19.0 <=20.12.0 | >=21.0 <=21.7.1"'
+    expected = json.loads(json.dumps(expected).replace('">=0 <=21.7.1"', branches))
+    expected["matches"]["php 8.2.7"]["CVE-2024-4577"] = "possible"
     products = {"", *expected["product_aliases"]}
     for number, software in enumerate(expected["matches"]):
         await pipeline.add_service(f"host{number}.test", software.replace("-httpd", "").replace(" ", "/"))
@@ -52,7 +56,8 @@ async def test_structured_records(
         (f.subject, f.predicate, f.product): f for s in subjects for f in s.facts if f.product in products
     }
     claims = [claim for subject in subjects for claim in subject.claims if claim.product in products]
-    assert (len(subjects), len(claims), len(facts)) == (27, 215, 126)
+    assert (len(subjects), len(claims), len(facts)) == (27, 216, 127)
+    assert facts["CVE-2024-4577", "platform", "php"].accepted == ["windows"]
     assert (
         Counter(f.predicate for f in facts.values() if f.state != "agreed") == expected["totals"]["conflicts"]
     )
