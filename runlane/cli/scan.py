@@ -75,20 +75,26 @@ def exit_code(report: Json, fail_on: Sequence[str]) -> ExitCode:
     - `RUN_CANCELLED`: The run was cancelled.
     - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
     - `CHECK_FAILED`: A finding matches `fail_on`.
+    - `RUN_FAILED`: `fail_on` has `exploited`, but no data says what is exploited.
     - `OK`: None of the above applies.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     if get_field(report, "summary", Json)["warning"]:
         return ExitCode.RUN_FAILED
-    matches = sum(
-        each["severity"] in fail_on or ("exploited" in fail_on and bool(each["is_exploited"]))
+    verdicts = [
+        each["verdict"]
         for each in get_field(report, "findings", list[Json])
-        if each["verdict"] != "possible" or "possible" in fail_on
-    )
-    if matches:
+        if each["severity"] in fail_on or ("exploited" in fail_on and each["is_exploited"])
+    ]
+    if ignored := 0 if "possible" in fail_on else verdicts.count("possible"):
+        note(f"Possible exposures that --fail-on ignores: {ignored}. Add ',possible' to count them.")
+    if matches := len(verdicts) - ignored:
         note(f"Findings that match --fail-on ({', '.join(fail_on)}): {matches}.")
         return ExitCode.CHECK_FAILED
+    if "exploited" in fail_on and not report["has_exploitation_data"]:
+        note("--fail-on exploited cannot be checked without KEV. Load it with `runlane knowledge sync`.")
+        return ExitCode.RUN_FAILED
     return ExitCode.OK
 
 

@@ -10,9 +10,11 @@ from typing_extensions import TypedDict
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import service_coverage
+from runlane.db.tables import feeds, service_coverage
+from runlane.db.tables import knowledge_slots as slots
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.feeds.service import list_statuses
+from runlane.knowledge.model import EXPLOITATION
 
 NOT_MATCHED: Final = "not matched with advisories"
 
@@ -45,6 +47,13 @@ async def describe_services(
         service_id: [_describe_product(each) for each in products] or ["product unknown"]
         for service_id, products in await query.fetch_records(conn, statement)
     }
+
+
+async def has_exploitation_data(conn: Connection, workspace_id: UUID) -> bool:
+    """Return whether KEV or the workspace's documents say which vulnerabilities are exploited."""
+    is_loaded = await query.exists(conn, feeds, feeds.c.name == "kev", feeds.c.records > 0)
+    own = slots.c.workspace_id == workspace_id, slots.c.predicate == EXPLOITATION, slots.c.state != "empty"
+    return is_loaded or await query.exists(conn, slots, *own)
 
 
 async def describe_data(conn: Connection) -> str:

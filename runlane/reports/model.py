@@ -72,6 +72,8 @@ class Report:
     services: list[ServiceRow]
     assets: list[AssetRow]
     """All host names, and the addresses that have a service or a finding."""
+    has_exploitation_data: bool = False
+    """If false, a finding may be exploited without being marked so."""
     run: RunSummary | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
@@ -169,6 +171,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         filters=described,
         overview=await build_overview(conn, workspace_id, filters, active),
         checks=checks,
+        has_exploitation_data=await coverage.has_exploitation_data(conn, workspace_id),
         coverage=[
             *([] if filters.names <= _HOST_FILTERS else ["Only hosts that match the filters are included."]),
             *await _describe_advisories(conn, workspace_id, services),

@@ -175,8 +175,17 @@ def test_fail_on_counts_severe_or_exploited_findings(fail_on: str | None, verdic
         {"severity": "low", "verdict": verdict, "is_exploited": True},
     ]
     report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "findings": findings}
+    wanted = parse_request(["a.test"], fail_on=fail_on).fail_on
 
-    assert exit_code(report, parse_request(["a.test"], fail_on=fail_on).fail_on) == code
+    assert exit_code(report | {"has_exploitation_data": True}, wanted) == code
+
+
+def test_fail_on_exploited_does_not_pass_without_data(capsys: pytest.CaptureFixture[str]) -> None:
+    report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "findings": []}
+    report["has_exploitation_data"] = False
+
+    assert [exit_code(report, [each]) for each in ("high", "exploited")] == [0, 7]
+    assert "runlane knowledge sync" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
