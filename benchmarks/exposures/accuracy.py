@@ -53,22 +53,15 @@ def _read_banners() -> dict[str, str]:
     return banners
 
 
-def _choose_sources(data: Path, scratch: Path, packages: list[str]) -> dict[str, str]:
+def _choose_sources(data: Path, scratch: Path) -> dict[str, str]:
     sources = choose_sources((), data / "feeds")
     if "nvd" not in sources and (overrides := sorted(data.glob("nvd-data-overrides/data/*/CVE-*.json"))):
         print("Stand-in for NVD: Anchore's CPE configurations, in NVD's format.")
         entries = [{"cve": {"id": path.stem} | json.loads(path.read_text())["cve"]} for path in overrides]
         (scratch / "nvd.json").write_text(json.dumps({"format": "NVD_CVE", "vulnerabilities": entries}))
         sources["nvd"] = str(scratch / "nvd.json")
-    if "debian" not in sources and packages:
-        print("Stand-in for Debian's data: only the versions that it ships, from dpkg. It names no fixes.")
-        tracker = {}
-        for line in _run("dpkg-query", "-Wf", "${source:Package} ${Version}\n", *packages).splitlines():
-            name, version = line.split()
-            state = {"status": "resolved", "fixed_version": "0", "repositories": {"installed": version}}
-            tracker[name] = {"CVE-1999-0000": {"releases": {"installed": state}}}
-        (scratch / "debian.json").write_text(json.dumps(tracker))
-        sources["debian"] = str(scratch / "debian.json")
+    if "debian" not in sources:
+        print("Without Debian's data, its packages can only be `possible`. Revisions are not compared.")
     return sources
 
 
@@ -78,7 +71,7 @@ async def measure(platform: Platform, pool: Pool, data: Path, scratch: Path) -> 
     targets: dict[str, UUID] = {}
     for number, banner in enumerate((*BANNERS, *installed.values())):
         targets[banner] = await workspace.add_service(f"host{number}.test", banner)
-    sources = _choose_sources(data, scratch, list(installed))
+    sources = _choose_sources(data, scratch)
     async with pool.acquire() as conn, conn.transaction():
         await service.request_sync(conn, sources)
     feeds = await follow(pool, sources)
@@ -100,7 +93,7 @@ async def measure(platform: Platform, pool: Pool, data: Path, scratch: Path) -> 
             *wrong,
         )
         is_met &= not wrong
-    return is_met and not any(feed.error for feed in feeds)
+    return is_met and len(installed) == len(PACKAGES) and not any(feed.error for feed in feeds)
 
 
 def _score(data: Path, verdicts: dict[str, dict[str, str]], recorded: set[str]) -> bool:

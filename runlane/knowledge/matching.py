@@ -21,6 +21,12 @@ from runlane.knowledge.versions import Scheme, VersionRange, debian_key, parse_v
 Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
 
 _DEBIAN_RELEASES: Final = {"10": "buster", "11": "bullseye", "12": "bookworm", "13": "trixie", "14": "forky"}
+_DEBIAN_VERSIONS: Final = {
+    "exim": ("4.96", "4.98.2"),
+    "nginx": ("1.22.1", "1.26.3"),
+    "redis": ("7.0.15", "8.0.2"),
+}
+"""Servers of Debian 12 and 13 that do not name it. Without its feed, they would pass for upstream builds."""
 
 
 class Statement(NamedTuple):
@@ -69,6 +75,8 @@ def assess(
     for each in (packaged := _select_release(software, packaged)):
         by_subject[each.subject].append(each)
     builder = software.build.distribution or " or ".join(sorted({each.range.vendor for each in packaged}))
+    if software.system in ("", "linux") and software.version in _DEBIAN_VERSIONS.get(software.product, ()):
+        builder = builder or "debian"
 
     found = {}
     for subject in sorted({*upstream, *by_subject}):
@@ -168,12 +176,17 @@ def _select_release(software: Software, statements: list[Statement]) -> list[Sta
         (each.range.release, version)
         for each in statements
         for version in each.range.versions.split()
-        if upstream_version(version) == software.version
+        if upstream_version(version) == _package_version(software)
     }
     # Two releases may ship the same upstream version. Updates keep the start of the revision.
     stem = re.compile(rf"-{re.escape(re.split('[.+~]', revision)[0])}(?:[.+~]|$|ubuntu0)")
     releases = {release for release, version in shipped if not revision or stem.search(version)}
     return [each for each in statements if each.range.release in releases]
+
+
+def _package_version(software: Software) -> str:
+    """Return the upstream part of the package's version. OpenSSH 10.0p1 calls itself 10.0p2 by mistake."""
+    return "10.0p1" if (software.product, software.version) == ("openssh", "10.0p2") else software.version
 
 
 def package_key(version: str) -> tuple[tuple[int, ...], ...]:
@@ -187,7 +200,7 @@ def _assess_package(
     software: Software, builder: str, statements: list[Statement], upstream: Assessment | None
 ) -> Assessment | None:
     revision = software.build.revision
-    installed = package_key(f"{software.version}-{revision}")
+    installed = package_key(f"{_package_version(software)}-{revision.partition('~bpo')[0]}")
     # Ubuntu lists a release twice if only its extended support has the fix.
     statements = sorted([each for each in statements if each.range.fixes] or statements)
     sources, fix = [], None

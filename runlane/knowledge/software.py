@@ -128,6 +128,8 @@ def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -
         name, text = products.normalize_software(reported, reported_version)
         is_fork = name != products.normalize_product(reported)
         new = describe_product(aliases.get(normalize_product(name), name), pack, () if is_fork else cpes)
+        if new.product == "exim" and text:  # Release 4.90.1 calls itself 4.90_1.
+            text = text.replace("_", ".")
         version = "" if re.search(VAGUE_VERSION, text or "") else upstream_version(text or "")
         parts = pack.products[new.product].version_parts if new.product in pack.products else 2
         new = replace(new, version=version if version.count(".") + 1 >= parts else "", build=build)

@@ -19,7 +19,7 @@ _SIGNATURES: Final = (
     ("ssh", rf"SSH-[\d.]+-libssh[_-]{_VERSION}", "libssh", "libssh:libssh"),
     ("ssh", r"SSH-\d", None, None),
     ("smtp", r"220[ -].*SMTP Postfix", "Postfix", "postfix:postfix"),
-    ("smtp", rf"220[ -].*SMTP Exim(?: {_VERSION})?", "Exim", "exim:exim"),
+    ("smtp", r"220[ -].*SMTP Exim(?: (?P<version>\d+(?:[._]\d+){1,3}))?", "Exim", "exim:exim"),
     ("smtp", rf"220[ -].*SMTP Sendmail(?: {_VERSION})?", "Sendmail", "sendmail:sendmail"),
     ("smtp", r"220[ -].*SMTP OpenSMTPD", "OpenSMTPD", "openbsd:opensmtpd"),
     ("smtp", r"220[ -].*Microsoft ESMTP MAIL", "Microsoft ESMTP", None),

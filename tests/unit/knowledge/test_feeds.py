@@ -71,6 +71,19 @@ CASES: dict[str, tuple[list[bytes], dict[str | Fingerprint, str]]] = {
             nmap("OpenSSH", "8.9p1 Ubuntu 3ubuntu0.6", extrainfo="Ubuntu Linux; protocol 2.0"): "affected",
         },
     ),
+    "the banner differs from the package's version": (
+        [nvd(cpe("a:openbsd:openssh", fixed="10.1")), debian("openssh", trixie=("1:10.0p1-7+deb13u2",) * 2)],
+        {
+            f"{SSH}10.0p2 Debian-7": "affected",
+            f"{SSH}10.0p2 Debian-7+deb13u1": "affected",
+            f"{SSH}10.0p2 Debian-7+deb13u2": "fixed",
+            f"{SSH}10.0p2 Debian-7+deb13u2~bpo12+1": "fixed",
+        },
+    ),
+    "Debian's feed is missing": (
+        [nvd(cpe(fixed="9.0"), cpe("a:exim:exim", fixed="9.0"))],
+        {"nginx/1.22.1": "possible", "220 Exim 4.96": "possible", "nginx/1.22.0": "affected"},
+    ),
     "only the distribution knows": (
         [debian("openssh", bookworm=("1:9.2p1-2", ""))],
         {f"{SSH}9.2p1 Debian-2+deb12u10": "affected", f"{SSH}9.2p1": "possible", f"{SSH}9.7": ""},
@@ -107,7 +120,7 @@ CASES: dict[str, tuple[list[bytes], dict[str | Fingerprint, str]]] = {
     ),
     "CVE-2018-6789": (
         [nvd(cpe("a:exim:exim", fixed="4.90.1"))],
-        {"220 Exim 4.90": "affected", "220 Exim 4.90.1": ""},
+        {"220 Exim 4.90": "affected", "220 Exim 4.90.1": "", "220 Exim 4.90_1": ""},
     ),
     "CVE-2019-10149 lists its fix": (
         [nvd(cpe("a:exim:exim", "4.87", last="4.91")), cve({"version": "4.92"}, product="exim")],

@@ -260,6 +260,7 @@ async def test_printer_port_receives_no_data() -> None:
     [
         ("SSH-2.0-OpenSSH_9.2p1 Debian-2", ["ssh", "OpenSSH", "9.2p1", ["cpe:/a:openbsd:openssh:9.2p1"]]),
         ("220 (vsFTPd 3.0.3)", ["ftp", "vsftpd", "3.0.3", ["cpe:/a:vsftpd_project:vsftpd:3.0.3"]]),
+        ("220 a.test ESMTP Exim 4.90_1 Mon", ["smtp", "Exim", "4.90_1", ["cpe:/a:exim:exim:4.90_1"]]),
         ("220 ftp.test ESMTP Exim 4.96 Mon", ["smtp", "Exim", "4.96", ["cpe:/a:exim:exim:4.96"]]),
         ("220 mx.test ESMTP Postfix (Debian)", ["smtp", "Postfix", None, ["cpe:/a:postfix:postfix"]]),
         ("Z\0\0\0\n5.5.5-10.6.1-MariaDB", ["mysql", "MariaDB", "10.6.1", ["cpe:/a:mariadb:mariadb:10.6.1"]]),
