@@ -95,16 +95,14 @@ class _Service:
 
 
 @dataclass(frozen=True, slots=True)
-class _Change:
+class _State:
     id: UUID
     service_id: UUID
     product: str
     check_id: str
     severity: FindingSeverity
-    risk: int
     is_closed: bool
-    is_alarming: bool
-    is_reopened: bool
+    is_active: bool  # Open, and more than `possible`.
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
@@ -267,6 +265,11 @@ def _describe(
             remediation = (
                 f"Fixed in {each.fixed_in}. Upgrade to {target}: closes {len(fixes)}, {exploited} exploited."
             )
+        upgrade = f"Upgrade {product} {version}"
+        if target and (each.fixed_in or not each.is_packaged):
+            upgrade += f" to {target}"
+        elif each.is_packaged and each.verdict == "affected":
+            upgrade = f"Await a fix for {product} {version}"
         yield _Exposure(
             check_id=subject,
             name=advisory.title if subject in advisory.title else f"{subject}: {advisory.title or product}",
@@ -276,7 +279,7 @@ def _describe(
             fixed_in=each.fixed_in,
             sources=each.sources,
             evidence="\n".join(evidence),
-            upgrade=f"Upgrade {product} {version}" + (f" to {target}" if target else ""),
+            upgrade=upgrade,
             remediation=remediation,
             reference_urls=sorted(
                 {source["uri"] for source in each.sources if source["uri"].startswith("https://")}
@@ -300,14 +303,6 @@ _STATUS: Final = f"""CASE
   WHEN v.status = 'resolved' AND (v.triage IS NULL OR {_LAST_SEEN} > v.resolved_at) THEN 'open'
   ELSE v.status END"""
 
-_RETURN_CHANGE: Final = f"""
-RETURNING v.id, v.service_id, v.product, v.check_id, v.effective_severity AS severity, v.risk,
-  v.status = 'resolved' AND v.triage IS NULL AS is_closed,
-  old.status IS NOT DISTINCT FROM 'resolved' AS is_reopened,
-  v.{IS_OPEN} AND v.verdict <> 'possible' AND (
-    old.id IS NULL OR old.status = 'resolved' OR old.verdict = 'possible'
-    OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank) AS is_alarming"""
-
 _UPSERT: Final = f"""
 INSERT INTO vulnerabilities AS v (workspace_id, first_seen, last_seen, status, resolved_at, {_COLUMNS})
 SELECT $1, statement_timestamp(), statement_timestamp(),
@@ -322,15 +317,31 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   stale_at = CASE WHEN {_LAST_SEEN} = v.last_seen THEN v.stale_at END
 WHERE (v.status, v.last_seen, v.{", v.".join(_SHARED)})
   IS DISTINCT FROM ({_STATUS}, {_LAST_SEEN}, excluded.{", excluded.".join(_SHARED)})
-{_RETURN_CHANGE}
+RETURNING v.id, old.status = 'resolved' AS is_reopened,
+  old.id IS NULL OR old.status = 'resolved' OR old.verdict = 'possible'
+    OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank AS is_worse
 """
 
-_RESOLVE: Final = f"""
-UPDATE vulnerabilities v SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL
-WHERE workspace_id = $1 AND observed_id = ANY ($2) AND verdict IS NOT NULL AND {IS_OPEN}
+_IS_UNMATCHED: Final = """workspace_id = $1 AND observed_id = ANY ($2) AND verdict IS NOT NULL
   AND fingerprint NOT IN (SELECT unnest($3::bytea[])) AND check_id <> ALL ($4)
-  AND service_id || product <> ALL ($5)
-{_RETURN_CHANGE}
+  AND service_id || product <> ALL ($5)"""
+
+# A suppressed exposure keeps its triage, in case the version returns.
+_RESOLVE: Final = f"""
+WITH suppressed AS (
+  UPDATE vulnerabilities SET verdict = 'fixed', evidence = 'The service no longer matches the advisory.'
+  WHERE {_IS_UNMATCHED} AND NOT {IS_OPEN} AND verdict <> 'fixed')
+UPDATE vulnerabilities SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL
+WHERE {_IS_UNMATCHED} AND {IS_OPEN}
+"""
+
+# Severity comes before risk, because channels filter by it.
+_STATES: Final = f"""
+SELECT id, service_id, product, check_id, effective_severity AS severity,
+  status = 'resolved' OR verdict = 'fixed' AS is_closed,
+  {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_active
+FROM vulnerabilities WHERE workspace_id = $1 AND (observed_id = ANY ($2) OR id = ANY ($3))
+ORDER BY severity_rank, risk, check_id
 """
 
 _SAVE_COVERAGE: Final = """
@@ -360,49 +371,45 @@ async def _write(
     hidden = [
         f"{service.id}{each.product}" for service in page for each in service.software if not each.version
     ]
-    changes: dict[UUID, list[_Change]] = defaultdict(list)
-    for change in (
-        *await query.fetch_all(conn, _UPSERT, _Change, workspace_id, to_json(list(rows.values()))),
-        *await query.fetch_all(
-            conn,
-            _RESOLVE,
-            _Change,
-            workspace_id,
-            [each.id for each in page],
-            list(rows),
-            list(pending),
-            hidden,
-        ),
-    ):
-        changes[change.service_id].append(change)
+    service_ids = [each.id for each in page]
+    written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
+    worse, reopened = ({row["id"] for row in written if row[flag]} for flag in ("is_worse", "is_reopened"))
+    await conn.execute(_RESOLVE, workspace_id, service_ids, list(rows), list(pending), hidden)
+    alerted = {key for service in page for key in service.alerted_ids or ()}
+    states: dict[UUID, list[_State]] = defaultdict(list)
+    for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids, list(alerted)):
+        states[state.service_id].append(state)
 
     events, coverage = [], []
     for service in page:
-        # One upgrade causes one alert, for its riskiest exposure. Only those that alerted report their end.
-        own, alerted = (
-            sorted(changes[service.id], key=lambda change: change.risk),
-            set(service.alerted_ids or ()),
-        )
-        opened = {change.product: change for change in own if change.is_alarming}.values()
-        closed = [change for change in own if change.is_closed and change.id in alerted]
-        events += [_event(workspace_id, service, change) for change in (*opened, *closed)]
-        alerted = (alerted | {change.id for change in opened}) - {change.id for change in closed}
+        # The worst exposure stands for its upgrade, and only it reports its end. The next then takes over.
+        own = states[service.id]
+        closed = [state for state in own if state.id in alerted and state.is_closed]
+        kept = [state for state in own if state.id in alerted and not state.is_closed]
+        announced = {state.product for state in kept}
+        opened = {
+            state.product: state
+            for state in own
+            if state.is_active and (state.id in worse or state.product not in announced)
+        }.values()
+        events += [_event(workspace_id, service, state, state.id in reopened) for state in (*closed, *opened)]
+        alerted_ids = list({state.id for state in (*kept, *opened)})
         products = [results[software].coverage for software in service.software]
-        coverage.append((workspace_id, service.id, products, service.digest, list(alerted)))
+        coverage.append((workspace_id, service.id, products, service.digest, alerted_ids))
     await conn.executemany(_SAVE_COVERAGE, coverage)
     await outbox.insert(conn, events)
 
 
-def _event(workspace_id: UUID, service: _Service, change: _Change) -> Envelope:
-    leaves, subject, ordinal = EVENT_CATALOG.vulnerability, vulnerability_subject(change.id), str(uuid4())
+def _event(workspace_id: UUID, service: _Service, state: _State, is_reopened: bool) -> Envelope:
+    leaves, subject, ordinal = EVENT_CATALOG.vulnerability, vulnerability_subject(state.id), str(uuid4())
     payload = VulnerabilityChanged(
-        vulnerability_id=change.id,
+        vulnerability_id=state.id,
         asset_id=service.asset_id,
-        check_id=change.check_id,
-        severity=change.severity,
+        check_id=state.check_id,
+        severity=state.severity,
     )
-    if change.is_closed or change.is_reopened:
-        leaf = leaves.resolved if change.is_closed else leaves.reopened
+    if state.is_closed or is_reopened:
+        leaf = leaves.resolved if state.is_closed else leaves.reopened
         return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
     detected = VulnerabilityDetected(**payload.model_dump(), url=None)
     return envelope(leaves.detected, detected, workspace_id=workspace_id, subject=subject, ordinal=ordinal)

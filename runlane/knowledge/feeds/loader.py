@@ -134,7 +134,9 @@ class FeedLoader:
             async with conn.transaction():
                 await _activate_staged(conn, await _lock_feed(conn, call.item_id))
             page = [UUID(int=0)]
-            while page := await maintenance.find_workspaces(conn, page[0], 1):
+            # Matching after each feed would repeat alerts. If the last one fails, the sweep catches up.
+            is_last = not await query.exists(conn, feeds, feeds.c.status == "queued")
+            while is_last and (page := await maintenance.find_workspaces(conn, page[0], 1)):
                 async with conn.transaction():
                     await exposures.refresh(conn, page[0])
         await asyncio.to_thread(self._remove_downloads)

@@ -173,7 +173,8 @@ async def find_expired(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
     """End the acceptances that `find_expired` found, and return their IDs. Idempotent.
 
-    A finding reopens, or resolves if it is known to be gone.
+    A finding reopens, or resolves if it is known to be gone. Of the exposures that one upgrade closes, only
+    those that have alerted cause an event.
     """
     locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
     rows = await conn.fetch(_EXPIRE, [row["id"] for row in locked])
@@ -187,6 +188,7 @@ async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[
             ordinal=row["at"].isoformat(),
         )
         for row in rows
+        if row["is_announced"]
     ]
     await outbox.insert(conn, events)
     return [row["id"] for row in rows]
@@ -200,7 +202,12 @@ UPDATE vulnerabilities v SET accepted_until = NULL, triage = NULL, (status, reso
   WHERE a.id = v.asset_id)
 WHERE v.id = ANY($1::uuid[])
 RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, resolved_at,
-          statement_timestamp() AS at
+          statement_timestamp() AS at,
+          verdict IS NULL OR verdict <> 'possible' AND NOT EXISTS (
+            SELECT FROM service_coverage c
+            WHERE c.workspace_id = v.workspace_id AND c.service_id = v.service_id
+              AND v.id <> ALL (c.alerted_ids)
+          ) AS is_announced
 """
 
 

@@ -9,11 +9,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from runlane.bus.audit import AuditContext
 from runlane.cli.feed_sync import choose_sources
 from runlane.knowledge import coverage
 from runlane.knowledge.feeds import files, loader, service
 from runlane.knowledge.feeds.model import Batch
 from runlane.maintenance.model import SweepPart
+from runlane.registry.inventory import triage
 from runlane.work.functions import CallContext
 from runlane_sdk import TransientError
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver, reply
@@ -169,6 +171,74 @@ async def test_new_advisories_alert_every_workspace_once_per_upgrade(pipeline: P
     assert {row[2:] for row in ranked} == {
         ("Upgrade nginx 1.24.0 to 1.25.0", "Fixed in 1.25.0. Upgrade to 1.25.0: closes 3, 1 exploited.")
     }
+
+
+async def test_the_most_severe_remaining_exposure_alerts(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    exploited, critical = osv("DB-1", "medium", fixed="1.27.0"), osv("DB-2", "critical", aliases=[])
+    await load(pipeline, kev=kev(1), osv=tarred(exploited, critical))
+
+    for version in ("1.25.0", "1.25.1", "1.27.0"):
+        await pipeline.rescan(f"server = 'nginx/{version}'")
+
+    assert await pipeline.alerts() == [
+        (verb, name) for name in ("DB-2", CVE) for verb in ("detected", "resolved")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "verbs", "still_open"),
+    [
+        ("1.24.0", "1.24.0", ["detected", "reopened"], 3),
+        ("1.24.0", "1.25.0", ["detected", "resolved"], 0),
+        ("1.24.0 (Ubuntu)", "1.24.0 (Ubuntu)", [], 3),
+    ],
+)
+async def test_an_expired_acceptance_alerts_once_and_only_if_affected(
+    pipeline: Pipeline, before: str, after: str, verbs: list[str], still_open: int
+) -> None:
+    await pipeline.add_service("a.test", f"nginx/{before}")
+    await load(pipeline, nvd=nvd(NGINX, entries=3))
+    ids = [each.id for each in await pipeline.exposed()]
+    accept = triage.FindingChanges(status=triage.FindingStatus.ACCEPTED, accepted_until=TODAY - timedelta(1))
+    async with pipeline.session() as session:
+        await triage.update_findings(session.conn, pipeline.workspace_id, ids, accept, AuditContext())
+
+    await pipeline.rescan(f"server = 'nginx/{after}'")
+    async with pipeline.session() as session:
+        await triage.reopen_expired(session.conn, ids)
+
+    events = await pipeline.rows("id, type", "outbox", "type ~ '^vulnerability.(detected|re)'")
+    assert [name.partition(".")[2] for _, name in events] == verbs
+    assert len(await pipeline.exposed()) == still_open
+
+
+async def test_exploitation_is_unknown_until_kev_has_loaded(pipeline: Pipeline) -> None:
+    for content, expected in ((kev(1)[:-9], False), (kev(1), True)):
+        await load(pipeline, kev=content)
+
+        async with pipeline.session() as session:
+            assert await coverage.has_exploitation_data(session.conn, pipeline.workspace_id) is expected
+
+
+async def test_several_feeds_cause_one_alert(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+
+    await load(pipeline, nvd=nvd(NGINX), osv=osv("DB-2", "critical", aliases=[]))
+
+    assert await pipeline.alerts() == [("detected", "DB-2")]
+
+
+async def test_an_upgrade_omits_what_the_distribution_has_not_fixed(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "SSH-2.0-OpenSSH_9.2p1 Debian-2")
+    fixed, unfixed = (debian("openssh", bookworm=("1:9.2p1-2", fix)) for fix in ("1:9.2p1-2+deb12u1", ""))
+
+    await load(pipeline, debian=tarred(fixed, unfixed.replace(b"-1000", b"-1001")))
+
+    assert await pipeline.rows("check_id, upgrade", "vulnerabilities") == [
+        (CVE, "Upgrade openssh 9.2p1-2 to 1:9.2p1-2+deb12u1"),
+        ("CVE-2099-1001", "Await a fix for openssh 9.2p1-2"),
+    ]
 
 
 async def test_only_a_known_vulnerable_revision_alerts(pipeline: Pipeline) -> None:
