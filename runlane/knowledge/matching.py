@@ -140,7 +140,7 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
         by_source[each.range.publisher, each.uri].append(each)
 
     sources, doubt = [], ""
-    for group in by_source.values():
+    for _, group in sorted(by_source.items()):
         hits = [each for each in group if each in affirming]
         fits = {_runs_on(software, each.range.platforms) for each in hits}
         if fits == {False}:

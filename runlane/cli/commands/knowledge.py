@@ -5,12 +5,12 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
 
 import typer
+from pydantic_core import to_jsonable_python
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
@@ -103,7 +103,7 @@ def sync(
     feeds = asyncio.run(until_interrupted(run_sync(sources, replace=replace, stop=stop, wait=wait)))
     if feeds is None:
         raise CommandError("Stopped waiting. The load continues whenever Runlane runs.", ExitCode.INTERRUPTED)
-    rows = [asdict(each) for each in feeds]
+    rows = to_jsonable_python(feeds)
     if as_json:
         print_json({"items": rows})
     else:
