@@ -182,7 +182,7 @@ BLOG = Site(
 STATUS = Site(
     server="Caddy",
     headers=SECURITY_HEADERS,
-    delay_ms=400,
+    delay_ms=40,
     pages=(
         SitePage("/", title="Lab status", links=("/history",)),
         SitePage("/history", title="History", links=("/",)),

@@ -29,6 +29,9 @@ MODEL_STEPS: Final = 10_000
 LIMIT_S: Final = 900.0
 """The time limit per 100 injections."""
 
+LAB_DELAY_MS: Final = 15
+"""A web check sends about 140 requests in turn, and must fit between two kills of its worker."""
+
 
 async def _run_registry(seed: int, count: int, *, has_cluster: bool) -> Outcome:
     plan = Plan(seed, count)
@@ -40,7 +43,9 @@ async def _run_registry(seed: int, count: int, *, has_cluster: bool) -> Outcome:
             settings = plan.settings(engine) | (
                 {"RUNLANE_TEMPORAL_ADDRESS": cluster.address} if cluster else {}
             )
-            async with open_installation(Path(folder) / "state", settings) as installation:
+            async with open_installation(
+                Path(folder) / "state", settings, slow_ms=LAB_DELAY_MS
+            ) as installation:
                 return await RegistryChaosRun(installation, plan, engine, cluster).run()
 
 
