@@ -22,9 +22,7 @@ docker compose stop s3
 run_once volumes 'tar -czS --numeric-owner s3 --no-recursion $(find scan -maxdepth 2 -regex "scan\(/worker[-0-9]*\(/worker.json\)?\)?")' \
     </dev/null >"$folder/volumes.tar.gz"
 
-files=(.env "$secrets" deploy/tasks)
-for path in deploy/files $versions docker-compose.override.yml; do [[ ! -e $path ]] || files+=("$path"); done
-tar -czf "$folder/config.tar.gz" --exclude .venv "${files[@]}"
+save_config "$folder/config.tar.gz"
 # Written last, so that it marks a complete backup.
 (cd "$folder" && sums=$(sha256sum runlane.dump volumes.tar.gz config.tar.gz) && echo "$sums" >SHA256SUMS)
 echo "$folder"

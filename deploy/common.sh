@@ -39,6 +39,24 @@ require_installation() {
     [[ -n $(get_setting RUNLANE_TAG) ]] || fail "Runlane is not installed in $PWD. Run deploy/install.sh."
 }
 
+# Usage: project_name [OPTION OF `docker compose`]... Compose finds volumes by this name, which checkouts may share.
+project_name() {
+    docker compose "$@" --project-directory . --file - config <<<'services: {none: {image: none}}' | sed -n 's/^name: //p'
+}
+
+has_data() { docker volume inspect "$1_postgres-data" >/dev/null 2>&1; }
+
+# Usage: save_config ARCHIVE. Saves the operator's files.
+save_config() (
+    umask 077
+    files=()
+    for path in .env $secrets deploy/tasks deploy/files $versions docker-compose.override.yml; do
+        [[ ! -e $path ]] || files+=("$path")
+    done
+    mkdir -p "$(dirname "$1")"
+    tar -czf "$1" --exclude .venv "${files[@]}"
+)
+
 # Rejects the variables in .env that would have no effect, or would show a secret to every server process.
 check_settings() {
     local name problems=()
@@ -95,6 +113,8 @@ run_once() { docker compose --progress quiet run --rm --no-deps -T "$@"; }
 # Usage: up [OPTION|SERVICE]... Waits until the services are healthy, or fails with those that are not.
 up() {
     local id service state limit_s
+    # The containers' users must read these, whatever the umask of the clone was.
+    chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} runlane/embedded/postgres-init.sql
     limit_s=$(get_setting START_TIMEOUT_S)
     ! timeout --foreground "${limit_s:=900}" docker compose up --wait "$@" >&2 || return 0
     docker compose ps --all --format '{{.ID}} {{.Service}} {{.Status}}' | while read -r id service state; do

@@ -54,6 +54,10 @@ host=${BASH_REMATCH[1]} listen=${BASH_REMATCH[3]:-443} name_type=DNS name_check=
 
 check_settings
 command -v openssl >/dev/null || fail 'Install openssl.'
+if [[ ! -s $secrets/postgres_password ]] && project=$(project_name 2>/dev/null) && has_data "$project"; then
+    fail "The Compose project '$project' has data, but its secrets are not in $PWD/$secrets. Use its own clone," \
+        'run deploy/restore.sh, or set another COMPOSE_PROJECT_NAME in .env.'
+fi
 deploy/make-secrets.sh
 if [[ -n $cert$key$ca ]]; then
     [[ -r $cert && -r $key && $(openssl x509 -in "$cert" -noout -pubkey) == "$(openssl pkey -in "$key" -pubout)" ]] ||

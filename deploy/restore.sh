@@ -10,19 +10,21 @@ folder=$(absolute "$1")
 (cd "$folder" && sha256sum --check --quiet SHA256SUMS) || fail "$folder is not a complete, intact backup."
 require_docker
 
-# Compose finds volumes by the project's name. The name in the backup may also be that of another checkout.
-project_names() {
-    docker compose config 2>/dev/null || true
-    docker compose --env-file <(tar -xzOf "$folder/config.tar.gz" .env) --project-directory . --file - config \
-        <<<'services: {none: {image: none}}'
-}
-projects=$(project_names | sed -n 's/^name: //p')
+projects=$(
+    docker compose config 2>/dev/null | sed -n 's/^name: //p' || true
+    project_name --env-file <(tar -xzOf "$folder/config.tar.gz" .env)
+)
 for project in $projects; do
-    if [[ $# -eq 1 ]] && docker volume inspect "${project}_postgres-data" >/dev/null 2>&1; then
+    if [[ $# -eq 1 ]] && has_data "$project"; then
         fail "The Compose project '$project' has data. Save it with deploy/backup.sh, then add --replace to overwrite it."
     fi
 done
 
+if [[ -e .env ]]; then
+    replaced=backups/replaced-$(date -u +%Y%m%dT%H%M%SZ).tar.gz
+    save_config "$replaced"
+    say "Your current secrets, settings and tasks are saved in $replaced."
+fi
 tar -xzpf "$folder/config.tar.gz" --no-same-owner
 deploy/make-secrets.sh
 select_images

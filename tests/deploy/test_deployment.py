@@ -178,6 +178,12 @@ def test_invalid_value_is_reported_before_a_process_is_replaced(site: Installati
     assert site.compose("ps", "--quiet") == containers
 
 
+def test_second_clone_does_not_take_over_the_containers(site: Installation, tmp_path: Path) -> None:
+    other = Installation(site.engine, tmp_path / site.folder.name).clone()
+
+    assert "has data, but its secrets are not in" in other.fail("deploy/install.sh")
+
+
 def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, tmp_path: Path) -> None:
     data = _read_data(site)
     backup = site.run("deploy/backup.sh", tmp_path / "backup")

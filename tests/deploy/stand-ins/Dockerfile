@@ -19,7 +19,7 @@ USER nobody
 FROM stand-in AS seaweedfs
 RUN install -d -o nobody /data && ln -s /bin/busybox /usr/local/bin/wget
 USER nobody
-ENTRYPOINT ["sh", "-c", "exec /opt/servers/bin/weed -logtostderr=true $0 -dir=/data -volume.max=0 -master.volumeSizeLimitMB=1024 \"$@\""]
+ENTRYPOINT ["sh", "-c", "exec /opt/servers/bin/weed -logtostderr=true $0 -dir=/data -volume.max=0 -master.volumePreallocate -master.volumeSizeLimitMB=1024 \"$@\""]
 
 FROM stand-in AS nginx
 RUN useradd --system nginx && apt-get update && apt-get install netcat-openbsd

@@ -89,3 +89,23 @@ def test_damaged_backup_is_not_restored(clone: Path) -> None:
     (clone / "runlane.dump").write_text("who")
 
     assert "not a complete, intact backup" in run(clone, "deploy/restore.sh", ".", "--replace")
+
+
+def test_restore_saves_the_files_that_it_overwrites(clone: Path) -> None:
+    (clone / "docker").unlink()
+    (clone / "docker").write_text('#!/bin/sh\n[ "$1" = compose ] || [ "$1" = ps ]\n')
+    (clone / "docker").chmod(0o755)
+    task = clone / "deploy/tasks/billing.py"
+    task.parent.mkdir()
+    task.write_text("old")
+    (clone / ".env").touch()
+    run(clone, "tar", "-czf", "config.tar.gz", ".env", "deploy/tasks")
+    (clone / "SHA256SUMS").write_text(run(clone, "sha256sum", "config.tar.gz"))
+    task.write_text("new")
+
+    run(clone, "deploy/restore.sh", ".", "--replace")
+
+    [saved] = (clone / "backups").iterdir()
+    assert task.read_text() == "old"
+    assert run(clone, "tar", "-xzOf", str(saved), "deploy/tasks/billing.py") == "new"
+    assert saved.stat().st_mode & 0o077 == 0
