@@ -44,7 +44,7 @@ SCOPE_FAMILIES = {
     "notifications": "notifications",
     "integrations": "integrations deliveries",
     "work_items": "work-items",
-    "workers": "workers",
+    "workers": "workers worker-invitations",
 }
 """The resources that `<family>:read` shows and `<family>:write` changes."""
 
