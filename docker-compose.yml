@@ -135,9 +135,8 @@ services:
       # The master, volume server and filer do not authenticate, so they listen on loopback only.
       - -ip=127.0.0.1
       - -ip.bind=127.0.0.1
-      # An empty store has 21 volumes. With the image's defaults, each needs 1 GB of free disk.
+      # The image's entry point would reserve 1 GB of disk for each of an empty store's 21 volumes.
       - -master.volumePreallocate=false
-      - -master.volumeSizeLimitMB=128
       - -s3
       - -s3.ip.bind=0.0.0.0
       - -s3.port=8333
