@@ -22,7 +22,7 @@ PAGES = sorted(
     - set(DOCS.glob("generated/*"))
 )
 
-CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+CODE_BLOCK = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 CODE_SPAN = re.compile(r"`([^`\n]+)`")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
@@ -101,7 +101,7 @@ def test_mentioned_cli_commands_exist(page: Path) -> None:
             command = command.commands[remaining.pop(0)]
         known = {option for parameter in command.params for option in parameter.opts} | {"--help"}
 
-        assert remaining == ["--help"] or not isinstance(command, TyperGroup), arguments
+        assert remaining in (["--help"], ["--version"]) or not isinstance(command, TyperGroup), arguments
         assert {word.partition("=")[0] for word in remaining if word.startswith("--")} <= known, arguments
 
 
