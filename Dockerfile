@@ -1,6 +1,6 @@
 # Runlane's images. They use the locked dependencies, run as a non-root user and contain no backing servers.
 #
-#   runtime   All processes, selected by the command: `api`, `lanes`, `worker core`, … The default target.
+#   runtime   All processes, selected by the command: `admin serve api`, `worker queue`, … The default target.
 #   tasks     The queue worker with your code from deploy/tasks.
 #   scanner   The scan worker with nmap, Chromium and ProjectDiscovery's programs.
 

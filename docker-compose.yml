@@ -262,7 +262,7 @@ services:
 
   api:
     <<: *server-process
-    command: [api]
+    command: [admin, serve, api]
     environment:
       <<: *environment
       RUNLANE_API_HOST: 0.0.0.0
@@ -286,7 +286,7 @@ services:
   # Scan workers reach Temporal only through the gateway, which limits them to their own tasks.
   gateway:
     <<: *server-process
-    command: [gateway]
+    command: [admin, serve, gateway]
     environment:
       <<: *environment
       RUNLANE_GATEWAY_HOST: 0.0.0.0
@@ -297,17 +297,17 @@ services:
 
   lanes:
     <<: *server-process
-    command: [lanes]
+    command: [admin, serve, lanes]
     secrets: [runlane_database_system_url, runlane_redis_url]
 
   worker-core:
     <<: *server-process
-    command: [worker, core]
+    command: [admin, serve, core]
     secrets: [runlane_database_system_url]
 
   worker-results:
     <<: *server-process
-    command: [worker, results]
+    command: [admin, serve, results]
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
     # Needs outbound access to deliver to integrations.
     networks: [servers, outside]

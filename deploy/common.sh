@@ -127,13 +127,13 @@ up() {
     fail "The services above failed, or were not healthy within $limit_s s. Remove the cause and run this again."
 }
 
-# Usage: start TAG [OPTION OF `runlane init`]... Running processes are replaced only after the migration succeeds.
+# Usage: start TAG [OPTION OF `runlane admin init`]... Running processes are replaced only after the migration succeeds.
 start() {
     local profile key
     export RUNLANE_TAG=$1
     deploy/make-secrets.sh
     up postgres s3
-    profile=$(run_once admin init "${@:2}" </dev/null) || fail 'The service admin could not prepare the database.'
+    profile=$(run_once admin admin init "${@:2}" </dev/null) || fail 'The service admin could not prepare the database.'
     key=$(sed -n 's/.*"enrollment_key": *"\([^"]*\)".*/\1/p' <<<"$profile")
     if [[ -s $secrets/cli.json && $key != "$(<$secrets/runlane_worker_enrollment_key)" ]]; then
         # The workers were revoked with their key.

@@ -1,4 +1,4 @@
-"""The entry point of `runlane lanes`, the process that runs event consumers, relays and background tasks."""
+"""`runlane admin serve lanes`: the process that runs lanes, relays and background tasks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

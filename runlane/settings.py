@@ -332,7 +332,7 @@ class Settings(BaseSettings):
     enable_noop_tool: bool = Field(
         False,
         description="Whether runs may use noop, a tool for tests that can hang or flood a scan worker. "
-        "`runlane migrate` and `runlane up` apply it to the whole installation.",
+        "`runlane admin migrate` and `runlane up` apply it to the whole installation.",
     )
     dispatch_max_in_flight: int = Field(
         64,
@@ -782,7 +782,7 @@ def _equals_number(text: str, number: float) -> bool:
 
 def example_environment() -> str:
     """Render `.env.example` from the field descriptions and defaults."""
-    lines = ["# Generated from runlane/settings.py by `runlane docs`. Do not edit.", ""]
+    lines = ["# Generated from runlane/settings.py by `runlane admin docs`. Do not edit.", ""]
     for name, field in Settings.model_fields.items():
         default = field.default
         shown = "" if default is None or isinstance(default, SecretStr) else default

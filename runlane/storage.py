@@ -51,7 +51,7 @@ _REMEDIES: Final = {
     "InvalidAccessKeyId": _CHECK_KEYS,
     "SignatureDoesNotMatch": _CHECK_KEYS,
     "AccessDenied": "Check the RUNLANE_S3_*_BUCKET settings and the permissions of the key or role.",
-    "NoSuchBucket": "Run `runlane migrate` to create it.",
+    "NoSuchBucket": "Run `runlane admin migrate` to create it.",
     "AuthorizationHeaderMalformed": _CHECK_REGION,
     "PermanentRedirect": _CHECK_REGION,
 }

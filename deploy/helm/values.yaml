@@ -38,32 +38,32 @@ resources:
 
 # Each process also accepts image, env, resources, volumes, volumeMounts and terminationGracePeriodSeconds.
 migrate:
-  args: [migrate]
+  args: [admin, migrate]
   secrets: [database_url, database_system_url, s3_access_key, s3_secret_key]
 
 processes:
   api:
     replicas: 1
-    args: [api]
+    args: [admin, serve, api]
     port: 8300
     secrets: [database_api_url, database_system_url, database_direct_url, temporal_api_key, redis_url, key_pepper,
               secret_keys, s3_access_key, s3_secret_key, oidc_client_secret]
   gateway:
     replicas: 1
-    args: [gateway]
+    args: [admin, serve, gateway]
     port: 7243
     secrets: [database_system_url, database_direct_url, temporal_api_key, key_pepper]
   lanes:
     replicas: 1
-    args: [lanes]
+    args: [admin, serve, lanes]
     secrets: [database_system_url, database_direct_url, temporal_api_key, redis_url]
   core:
     replicas: 1
-    args: [worker, core]
+    args: [admin, serve, core]
     secrets: [database_system_url, database_direct_url, temporal_api_key]
   results:
     replicas: 1
-    args: [worker, results]
+    args: [admin, serve, results]
     secrets: [database_system_url, database_direct_url, temporal_api_key, secret_keys, s3_access_key, s3_secret_key]
   queue:
     replicas: 1

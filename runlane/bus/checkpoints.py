@@ -67,7 +67,9 @@ async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused
     is_lane = lane_checkpoints.c.lane == lane
     if not await query.execute(conn, statement.where(is_lane, ~_IS_PAUSED if paused else _IS_PAUSED)):
         if not await query.exists(conn, lane_checkpoints, is_lane):
-            raise not_found("lane", lane, "List the lanes (event consumers) with `runlane lane status`.")
+            raise not_found(
+                "lane", lane, "List the lanes (event consumers) with `runlane admin lane status`."
+            )
         return False
     action = AuditAction.LANE_PAUSE if paused else AuditAction.LANE_RESUME
     entry = AuditEntry(action, None, names.lane_subject(lane), ordinal=None, value=lane)

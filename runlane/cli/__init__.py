@@ -70,52 +70,91 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-local.register(app)
-scan.register(app)
-processes.register(app)
-app.add_typer(runs.app, name="run")
-app.add_typer(definitions.app, name="definition")
-app.add_typer(checks.app, name="check")
-app.add_typer(config_profiles.app, name="config-profile")
-app.add_typer(secrets.app, name="secret")
-app.add_typer(integrations.app, name="integration")
-app.add_typer(connectors.app, name="connector")
-app.add_typer(schedules.app, name="schedule")
-app.add_typer(runs.step_app, name="step")
-app.add_typer(jobs.app, name="job")
-app.add_typer(operations.app, name="operation")
-app.add_typer(notifications.app, name="notification")
-app.add_typer(pauses.app, name="pause")
-app.add_typer(limits.app, name="limit")
-app.add_typer(rates.app, name="rate")
-app.add_typer(exclusions.app, name="exclusion")
-app.add_typer(blackouts.app, name="blackout")
-app.add_typer(targets.app, name="target")
-app.add_typer(groups.app, name="group")
-app.add_typer(projects.app, name="project")
-app.add_typer(networks.app, name="network")
-app.add_typer(tools.app, name="tool")
-app.add_typer(workers.app, name="worker")
-app.add_typer(sweeps.app, name="sweep")
-app.add_typer(events.app, name="event")
-app.add_typer(dead_letters.app, name="dlq")
-app.add_typer(lanes.app, name="lane")
-app.add_typer(knowledge.app, name="knowledge")
-app.add_typer(findings.exposure_app, name="exposure")
-app.add_typer(work.app, name="work")
-app.command("sign-in")(keys.sign_in)
-app.add_typer(members.app, name="member")
-app.add_typer(members.session_app, name="session")
-app.add_typer(members.group_app, name="permission-group")
-app.add_typer(keys.key_app, name="key")
-app.add_typer(keys.workspace_app, name="workspace")
-app.command("login")(connection.login)
-app.command("status")(connection.status)
-app.command("import")(imports.import_files)
-inventory.register(app)
-app.add_typer(findings.app, name="finding")
-app.command("report")(findings.report)
-statistics.register(app)
+
+
+def _group(summary: str) -> typer.Typer:
+    return typer.Typer(no_args_is_help=True, help=summary)
+
+
+_COMMANDS: Final[dict[str, typer.Typer | Callable[..., None]]] = {
+    "scan": scan.scan,
+    "demo": local.demo,
+    "up": local.up,
+    "down": local.down,
+    "doctor": local.doctor,
+    "status": connection.status,
+    "login": connection.login,
+    "sign-in": keys.sign_in,
+    "target": targets.app,
+    "target group": groups.app,
+    "target network": networks.app,
+    "run": runs.app,
+    "run import": imports.import_files,
+    "run stats": statistics.stats,
+    "run step": runs.step_app,
+    "job": jobs.app,
+    "job operation": operations.app,
+    "schedule": schedules.app,
+    "config": _group("Manage scan definitions, checks, profiles, connectors and secrets."),
+    "config definition": definitions.app,
+    "config check": checks.app,
+    "config profile": config_profiles.app,
+    "config connector": connectors.app,
+    "config secret": secrets.app,
+    "policy": _group("Restrict scans with exclusions, blackout windows, limits and pauses."),
+    "policy exclusion": exclusions.app,
+    "policy blackout": blackouts.app,
+    "policy limit": limits.app,
+    "policy rate": rates.app,
+    "policy pause": pauses.app,
+    "finding": findings.app,
+    "finding exposure": findings.exposure_app,
+    "asset": inventory.build_app(),
+    "asset summary": statistics.summary,
+    "asset project": projects.app,
+    "report": findings.report,
+    "alert": _group("Read notifications and events, and send them to chat, email or webhooks."),
+    "alert notification": notifications.app,
+    "alert integration": integrations.app,
+    "alert event": events.app,
+    "knowledge": knowledge.app,
+    "work": work.app,
+    "worker": workers.app,
+    "worker verify": tools.verify,
+    "admin": _group("Operate an installation: workspaces, members, keys, maintenance and servers."),
+    "admin init": processes.init,
+    "admin migrate": processes.migrate,
+    "admin docs": local.docs,
+    "admin workspace": keys.workspace_app,
+    "admin member": members.app,
+    "admin session": members.session_app,
+    "admin permission-group": members.group_app,
+    "admin key": keys.key_app,
+    "admin lane": lanes.app,
+    "admin dlq": dead_letters.app,
+    "admin sweep": sweeps.app,
+    "admin serve": _group("Run one server process of a deployment."),
+    "admin serve api": processes.api,
+    "admin serve gateway": processes.gateway,
+    "admin serve lanes": processes.lanes,
+    "admin serve core": processes.core,
+    "admin serve results": processes.results,
+}
+"""Commands and groups by their path, parents first. A group's module defines its verbs."""
+
+
+def _register_commands() -> None:
+    parents = {"": app}
+    for path, command in _COMMANDS.items():
+        parent, _, name = path.rpartition(" ")
+        if isinstance(command, typer.Typer):
+            parents[parent].add_typer(command, name=name)
+            parents[path] = command
+        else:
+            parents[parent].command(name)(command)
+
+
+_register_commands()
 
 
 def _version(requested: bool) -> None:

@@ -33,6 +33,8 @@ _COMMA_OPTIONS: Final = frozenset(
 )
 """Repeatable options whose values never contain a comma."""
 
+_MAX_SUGGESTIONS: Final = 3
+
 
 def normalize(root: "Command", args: list[str]) -> list[str]:
     """Rewrite a command line in its documented form, such as `hosts --port 80,443` to `asset list …`."""
@@ -47,6 +49,28 @@ def normalize(root: "Command", args: list[str]) -> list[str]:
         if typed.endswith("s") and has_no_verb and "list" in getattr(command, "commands", ()):
             rest.insert(0, "list")
     return [*path, *_split_lists(command, iter(rest))]
+
+
+def suggest(root: "Command", args: list[str]) -> str | None:
+    """Return an error message if `args` name an unknown command that exists deeper in the tree."""
+    command, path = root, "runlane"
+    for word in args:
+        if not isinstance(command, TyperGroup):
+            break
+        if word not in command.commands:
+            matches = sorted(_search(command, path, word), key=lambda match: match.count(" "))
+            choices = " or ".join(f"`{match}`" for match in matches[:_MAX_SUGGESTIONS])
+            return f"No such command {word!r}. Did you mean {choices}?" if matches else None
+        command, path = command.commands[word], f"{path} {word}"
+    return None
+
+
+def _search(command: "Command", path: str, word: str) -> Iterator[str]:
+    if isinstance(command, TyperGroup):
+        if words := _find(word, command.commands):
+            yield " ".join([path, *words])
+        for name, subcommand in command.commands.items():
+            yield from _search(subcommand, f"{path} {name}", word)
 
 
 def _find(word: str, commands: Collection[str]) -> list[str]:

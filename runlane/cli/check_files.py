@@ -25,7 +25,7 @@ def read_checks(paths: Iterable[Path]) -> list[Mapping[str, Any]]:
                 validate_custom_checks(documents)[-1].compile_patterns()
             except OSError as error:
                 message = f"Cannot read the check file {file}: {error.strerror}."
-                raise CommandError(message, ExitCode.USAGE, hint="runlane check list") from error
+                raise CommandError(message, ExitCode.USAGE, hint="runlane config check list") from error
             except ValueError as error:
                 raise CommandError(f"Invalid check {file}: {error}", ExitCode.USAGE) from error
     return documents

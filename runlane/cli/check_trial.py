@@ -1,4 +1,4 @@
-"""The local run of one check for `runlane check try`."""
+"""The local run of one check for `runlane config check try`."""
 
 import asyncio
 import socket

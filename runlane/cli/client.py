@@ -57,32 +57,51 @@ _UNFILTERED: Final = {
 """The parameters that make a list include what it hides by default."""
 
 _RESOURCES: Final = {
-    "blackouts": ("Blackout window", "blackout list"),
+    "blackouts": ("Blackout window", "policy blackout list"),
     "claims": ("Claim", "knowledge claims"),
-    "config-profiles": ("Configuration profile", "config-profile list"),
-    "dead-letters": ("Dead letter", "dlq list"),
-    "deliveries": ("Delivery", "integration deliveries INTEGRATION"),
-    "job-limits": ("Job limit", "limit list"),
-    "mutes": ("Mute", "notification mutes"),
-    "permission-groups": ("Permission group", "permission-group list"),
-    "rate-limits": ("Rate limit", "rate list"),
-    "rules": ("Notification rule", "notification rule list"),
+    "config-profiles": ("Configuration profile", "config profile list"),
+    "connectors": ("Connector", "config connector list"),
+    "dead-letters": ("Dead letter", "admin dlq list"),
+    "definitions": ("Definition", "config definition list"),
+    "deliveries": ("Delivery", "alert integration deliveries INTEGRATION"),
+    "events": ("Event", "alert event list"),
+    "exclusions": ("Exclusion", "policy exclusion list"),
+    "integrations": ("Integration", "alert integration list"),
+    "job-limits": ("Job limit", "policy limit list"),
+    "keys": ("Key", "admin key list"),
+    "lanes": ("Lane", "admin lane status"),
+    "members": ("Member", "admin member list"),
+    "mutes": ("Mute", "alert notification mutes"),
+    "networks": ("Network", "target network list"),
+    "notifications": ("Notification", "alert notification list"),
+    "operations": ("Operation", "job operation list"),
+    "pauses": ("Pause", "policy pause list"),
+    "permission-groups": ("Permission group", "admin permission-group list"),
+    "projects": ("Project", "asset project list"),
+    "rate-limits": ("Rate limit", "policy rate list"),
+    "rules": ("Notification rule", "alert notification rule list"),
+    "screenshots": ("Screenshot", "asset screenshot list"),
+    "secrets": ("Secret", "config secret list"),
+    "services": ("Service", "asset service list"),
+    "sessions": ("Session", "admin session list"),
     "sources": ("Source", "knowledge sources"),
-    "subjects": ("Subject", "knowledge search WORDS"),
     "steps": ("Step", "run show RUN"),
-    "target-groups": ("Target group", "group list"),
+    "subjects": ("Subject", "knowledge search WORDS"),
+    "target-groups": ("Target group", "target group list"),
     "work-items": ("Work item", "work list"),
+    "workspaces": ("Workspace", "admin workspace list"),
 }
 """Display name and list command of the collections for which the path does not imply them."""
 
 _HINTS: Final = {
-    "definition.unknown": "runlane definition list",
-    "group.not_found": "runlane group list",
-    "network.not_found": "runlane network list",
+    "definition.unknown": "runlane config definition list",
+    "group.not_found": "runlane target group list",
+    "network.not_found": "runlane target network list",
     "target.not_found": "runlane target list",
     "target.address_refused": (
-        "runlane workspace update WORKSPACE --allow CIDR to allow a private range (`runlane up` names its "
-        "workspace `default`), or choose an internal --network that contains the address. "
+        "runlane admin workspace update WORKSPACE --allow CIDR to allow a private range "
+        "(`runlane up` names its workspace `default`), "
+        "or choose an internal --network that contains the address. "
         "Cloud metadata addresses can never be allowed"
     ),
 }

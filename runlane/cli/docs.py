@@ -33,7 +33,7 @@ def generated_documents() -> Mapping[Path, str]:
 def openapi_document() -> str:
     """Render the OpenAPI document with sorted keys."""
     schema = create_app(Settings.model_validate({})).openapi()
-    schema["x-generated"] = "from the package `api` by `runlane docs`. Do not edit"
+    schema["x-generated"] = "from the package `api` by `runlane admin docs`. Do not edit"
     return json.dumps(schema, indent=1, sort_keys=True, ensure_ascii=False) + "\n"
 
 

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 from typer.core import TyperGroup
 
-from runlane.cli.aliases import normalize
+from runlane.cli.aliases import normalize, suggest
 from runlane.cli.completion import add_completion
 
 if TYPE_CHECKING:
@@ -12,25 +12,10 @@ if TYPE_CHECKING:
 
 SECTIONS: Final = {
     "Getting started": ("scan", "demo", "up", "status", "sign-in", "login", "down", "doctor"),
-    "Targets": ("target", "group", "network", "project"),
-    "Scans": ("run", "import", "step", "job", "operation", "schedule"),
-    "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
-    "Scan configuration": ("definition", "check", "config-profile", "connector", "secret", "tool"),
-    "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
-    "Known vulnerabilities": ("knowledge", "exposure"),
-    "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
-    "Administration": (
-        "workspace",
-        "member",
-        "session",
-        "permission-group",
-        "key",
-        "init",
-        "migrate",
-        "sweep",
-        "docs",
-    ),
-    "Server processes": ("api", "gateway", "lanes", "worker"),
+    "Scans": ("target", "run", "job", "schedule", "config", "policy"),
+    "Results": ("finding", "asset", "report", "alert", "knowledge"),
+    "Background tasks": ("work",),
+    "Operation": ("worker", "admin"),
 }
 
 EXAMPLES: Final = """\
@@ -40,28 +25,52 @@ up --allow 127.0.0.0/8
 target create 127.0.0.1
 run start --target 127.0.0.1 --watch
 finding list --target 127.0.0.1 --severity high
-api
+admin key create dashboard --scope runs:read --days 90
+admin lane status
+admin member invite ana@example.test --group analysts
+admin migrate --check
+admin workspace create acme
+admin serve api
+admin dlq list --status open
+admin dlq redrive --lane integrations
+admin docs --check
+admin serve gateway
+admin lane pause integrations --reason Maintenance
+admin serve lanes
+admin member update ana@example.test --group admins
+admin session list
+admin permission-group save triage --scope inventory:read --scope inventory:write
+admin init --allow 10.0.0.0/8
+admin sweep list
+admin workspace update default --allow 192.168.1.0/24
+alert integration create webhook siem --set url=https://siem.example.test/hook
+alert notification list --unread
+alert event list --type job.failed
+alert event tail --severity high
+alert integration test siem
+alert integration replay siem --since 2026-12-01T00:00Z --state failed
+alert notification mute --target lab.test --minutes 30
+alert notification rule set urgent --severity high
 asset list --target lab.test
 asset show dev.lab.test
 asset rescan dev.lab.test
-blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
-blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
-check list
-check try redis-no-auth 127.0.0.1:6379
-config-profile save dnsprobe slow --set timeout_s=10
-connector validate manifest.yaml
-connector create manifest.yaml
-definition show domain_discovery
-definition save discovery.yaml
-definition edit nightly
-dlq list --status open
-dlq redrive --lane integrations
-docs --check
+asset project create shop --rule domain=shop.lab.test
+asset screenshot download @last page.png
+asset service list --port 22 --product openssh
+asset service show app.lab.test:443
+asset summary lab.test
+asset url list --target lab.test --json
+config definition show domain_discovery
+config check list
+config check try redis-no-auth 127.0.0.1:6379
+config profile save dnsprobe slow --set timeout_s=10
+config connector validate manifest.yaml
+config connector create manifest.yaml
+config definition save discovery.yaml
+config definition edit nightly
+config secret set site-password --file password.txt
 doctor --invariants
 down
-event list --type job.failed
-event tail --severity high
-exclusion create --host printer.lab.test --reason 'Fragile device'
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
 finding groups --severity high,critical
@@ -70,24 +79,17 @@ finding assign ana@example.com --all --host shop.example.test --due 2030-01-31
 finding due 2030-01-31 FINDING_ID
 finding severity low FINDING_ID --reason 'Internal only'
 finding comment 'Patch scheduled' FINDING_ID
-knowledge sync --from feeds/
-knowledge feeds
-exposure list --target lab.test --exploited
 finding triage false_positive FINDING_ID --reason 'Test page'
 finding retest FINDING_ID
-gateway
-group create production --tag prod
-group add production lab.test
-import nmap.xml nuclei.jsonl
-integration create webhook siem --set url=https://siem.example.test/hook
-integration test siem
-integration replay siem --since 2026-12-01T00:00Z --state failed
+finding exposure list --target lab.test --exploited
 job list --run @last --retried
 job show @last
 job explain @last
 job result @last --output result.ndjson
 job cancel --run @last --step ports --yes
-key create dashboard --scope runs:read --days 90
+job operation show @last --wait
+knowledge sync --from feeds/
+knowledge feeds
 knowledge add advisories/ https://vendor.example.test/security.html
 knowledge search request smuggling
 knowledge show CVE-2024-7347
@@ -95,26 +97,14 @@ knowledge pin CVE-2024-7347 severity low --reason 'The module is disabled'
 knowledge bind product 'NGINX OSS' nginx
 knowledge claims --status proposed
 knowledge configure --pack products.yaml
-lane status
-lane pause integrations --reason Maintenance
-lanes
-limit set --toolset probe --in-progress 20
 login https://runlane.example.test
-member invite ana@example.test --group analysts
-member update ana@example.test --group admins
-session list
-permission-group save triage --scope inventory:read --scope inventory:write
-init --allow 10.0.0.0/8
-migrate --check
-network create office 10.1.0.0/16
-notification list --unread
-notification mute --target lab.test --minutes 30
-notification rule set urgent --severity high
-operation show @last --wait
-pause create --toolset probe --reason Maintenance
-pause delete --toolset probe
-project create shop --rule domain=shop.lab.test
-rate set 100 --target lab.test
+policy exclusion create --host printer.lab.test --reason 'Fragile device'
+policy blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
+policy blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
+policy limit set --toolset probe --in-progress 20
+policy pause create --toolset probe --reason Maintenance
+policy pause delete --toolset probe
+policy rate set 100 --target lab.test
 report --run @last --output report.html
 report --target lab.test --format csv
 run start --tag prod --set ports.ports=80,443
@@ -125,34 +115,29 @@ run cancel @last --reason 'Wrong target'
 run plan --group production
 run rerun @last --from ports
 run watch @last --timeout 600
+run import nmap.xml nuclei.jsonl
+run stats jobs.failed --days 90 --by week
+run step cancel @last ports
 scan shop.example.test --ports 80,443 --fail-on high --report scan.sarif
 schedule create nightly --target lab.test --cron '0 2 * * *'
 schedule history nightly
-screenshot download @last page.png
-secret set site-password --file password.txt
-service list --port 22 --product openssh
-service show app.lab.test:443
 sign-in
 sign-in ana@example.com --workspace acme --group analysts
-stats jobs.failed --days 90 --by week
 status
-step cancel @last ports
-summary lab.test
-sweep list
 target create 10.1.2.0/24 --network office
 target import targets.csv
 target tag prod --target lab.test
-tool verify
-tool verify nmap nuclei
-url list --target lab.test --json
+target group create production --tag prod
+target group add production lab.test
+target network create office 10.1.0.0/16
 work enqueue @items.json
 work list --status failed
 work retry @last
 worker scan
 worker list
 worker drain WORKER_ID
-workspace create acme
-workspace update default --allow 192.168.1.0/24
+worker verify
+worker verify nmap nuclei
 """.splitlines()
 """Each help page shows the first `MAX_EXAMPLES` lines that start with its command."""
 
@@ -167,7 +152,10 @@ class RootGroup(TyperGroup):
         """Add the usage examples to all help pages, then parse the arguments."""
         # The examples must be added first, because parsing is what prints --help.
         _complete_help(self, "")
-        return super().parse_args(ctx, normalize(self, args))
+        args = normalize(self, args)
+        if not ctx.resilient_parsing and (message := suggest(self, args)):
+            ctx.fail(message)
+        return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: "Context", formatter: "HelpFormatter") -> None:
         """List the commands under their section headings."""

@@ -40,12 +40,12 @@ from runlane.scanner.credentials import delete_credential
 from runlane.settings import Settings
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
-    "api": ("api",),
-    "core": ("worker", "core"),
-    "results": ("worker", "results"),
+    "api": ("admin", "serve", "api"),
+    "core": ("admin", "serve", "core"),
+    "results": ("admin", "serve", "results"),
     "work": ("worker", "queue"),
-    "lanes": ("lanes",),
-    "gateway": ("gateway",),
+    "lanes": ("admin", "serve", "lanes"),
+    "gateway": ("admin", "serve", "gateway"),
     "scan": ("worker", "scan"),
 }
 """CLI arguments of each process, by name."""
@@ -118,7 +118,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         # In a process of its own, so that Alembic does not stay in the supervisor's memory.
-        migration = ProcessSpec("migrate", python_argv("runlane.cli", "migrate"))
+        migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
         await migrate_database(settings, lambda _: stack.run_once(migration))
         if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
             from runlane.queue_worker import register_application

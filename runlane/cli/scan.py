@@ -164,7 +164,7 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
         if request.allow:
             note(
                 "warning: --allow is ignored when you use a remote Runlane server. "
-                "Allow the network on that server with `runlane workspace update`."
+                "Allow the network on that server with `runlane admin workspace update`."
             )
         yield load_profile()
         return
@@ -272,7 +272,7 @@ def _not_allowed(networks: Sequence[str]) -> CommandError:
 def _allow_command(networks: Sequence[str]) -> str:
     options = " ".join(f"--allow {network}" for network in networks)
     if _is_remote():
-        return f"runlane workspace update WORKSPACE {options}  # On the server"
+        return f"runlane admin workspace update WORKSPACE {options}  # On the server"
     if "MAKELEVEL" in os.environ and "TARGET" in os.environ:
         arguments = f"{os.environ.get('ARGS', '')} {options}".strip()
         return f"make scan TARGET={shlex.quote(os.environ['TARGET'])} ARGS={shlex.quote(arguments)}"

@@ -26,7 +26,7 @@ _DECIDED_ELSEWHERE = frozenset({Outcome.CANCELLED, Outcome.STALE})
 def render_states() -> str:
     """Render the status transitions of runs, jobs and other resources as Markdown diagrams and tables."""
     parts = [
-        "<!-- Generated from the job and work item state machines by `runlane docs`. Do not edit. -->",
+        "<!-- Generated from the job and work item state machines by `runlane admin docs`. Do not edit. -->",
         "# States",
         "Every state change is a conditional update guarded by these tables. Terminal states are final:\na "
         "rerun creates a new row.",

@@ -141,10 +141,8 @@ async def require_current(conn: Connection) -> None:
     """
     found = await get_revision(conn)
     if is_behind(found):
-        detail = (
-            f"The schema revision is {found or 'missing'}, but {head()} is required. Run `runlane migrate`."
-        )
-        raise Unavailable(detail, code=SCHEMA_BEHIND_CODE)
+        detail = f"The schema revision is {found or 'missing'}, but {head()} is required."
+        raise Unavailable(f"{detail} Run `runlane admin migrate`.", code=SCHEMA_BEHIND_CODE)
 
 
 async def wait_for_schema(url: str, stop: asyncio.Event) -> bool:

@@ -147,7 +147,9 @@ async def check_relay(settings: Settings) -> list[CheckResult]:
         f"Event consumers (lanes) are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
     }
     if detail := " ".join(text for text, applies in problems.items() if applies):
-        return [CheckResult("relay", CheckLevel.FAIL, f"{detail} Check `runlane lanes` and its log.")]
+        return [
+            CheckResult("relay", CheckLevel.FAIL, f"{detail} Check `runlane admin serve lanes` and its log.")
+        ]
     return [CheckResult("relay", CheckLevel.OK, "running")]
 
 

@@ -143,13 +143,13 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
         )
         return [CheckResult("schema", CheckLevel.FAIL, detail)]
     if revision is None:
-        return [CheckResult("schema", CheckLevel.FAIL, "The database is empty. Run `runlane migrate`.")]
+        return [CheckResult("schema", CheckLevel.FAIL, "The database is empty. Run `runlane admin migrate`.")]
     if migrate.is_behind(revision):
         return [
             CheckResult(
                 "schema",
                 CheckLevel.FAIL,
-                f"Found revision {revision}, expected {head}. Run `runlane migrate`.",
+                f"Found revision {revision}, expected {head}. Run `runlane admin migrate`.",
             )
         ]
     if revision != head:
@@ -256,7 +256,9 @@ def evaluate_bus(bus: BusStatus) -> CheckResult:
         if lane.health != "ok"
     ]
     if problems:
-        return CheckResult("event bus", CheckLevel.WARN, f"{'; '.join(problems)}. See `runlane lane status`.")
+        return CheckResult(
+            "event bus", CheckLevel.WARN, f"{'; '.join(problems)}. See `runlane admin lane status`."
+        )
     return CheckResult("event bus", CheckLevel.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
 
 

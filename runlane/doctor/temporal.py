@@ -215,7 +215,11 @@ async def check_sweeps(settings: Settings) -> list[CheckResult]:
 def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult:
     missing = [state.sweep.name for state in states if not state.exists]
     paused = [f"{s.sweep.name} ({s.note})" if s.note else s.sweep.name for s in states if s.is_paused]
-    problems = {"Missing (start `runlane worker core`)": missing, "Paused": paused, "Last run failed": failed}
+    problems = {
+        "Missing (start `runlane admin serve core`)": missing,
+        "Paused": paused,
+        "Last run failed": failed,
+    }
     if detail := " ".join(f"{label}: {', '.join(sweeps)}." for label, sweeps in problems.items() if sweeps):
         return CheckResult("sweeps", CheckLevel.WARN, detail)
     return CheckResult("sweeps", CheckLevel.OK, f"{len(states)} schedules")
@@ -268,7 +272,7 @@ async def check_gateway(settings: Settings) -> list[CheckResult]:
         return [CheckResult("gateway", CheckLevel.FAIL, detail)]
     detail = (
         f"{address} returned {code.name} ({reason}), so scan workers cannot get jobs. "
-        "Run `runlane gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
+        "Run `runlane admin serve gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
     )
     return [CheckResult("gateway", CheckLevel.WARN, detail)]
 

@@ -13,7 +13,7 @@ from runlane.events.policy import Lane, Severity, is_deliverable, is_subscribed
 
 _HEAD: Final = """# Events
 
-Generated from `runlane/events/catalog.py` by `runlane docs`. Do not edit.
+Generated from `runlane/events/catalog.py` by `runlane admin docs`. Do not edit.
 
 Every event is a CloudEvents 1.0 entry of the stream `oasm:events`, with source `oasm://core-api` and schema
 version {version}. Events with severity `none` never create notifications. Integrations receive outbound

@@ -17,7 +17,7 @@ from runlane.events.policy import Lane, is_subscribed
 Document: TypeAlias = dict[str, JsonValue]
 
 DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
-_COMMENT: Final = "from `runlane/events/catalog.py` by `runlane docs`. Do not edit"
+_COMMENT: Final = "from `runlane/events/catalog.py` by `runlane admin docs`. Do not edit"
 
 _TEXT: Final[Document] = {"type": "string"}
 _ID: Final[Document] = {"type": "string", "format": "uuid"}

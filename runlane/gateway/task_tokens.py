@@ -20,7 +20,7 @@ _NAME_LENGTH: Final = 32
 
 
 def derive_signing_key(pepper: bytes) -> bytes:
-    return hmac.digest(pepper, b"runlane gateway", hashlib.sha256)
+    return hmac.digest(pepper, b"runlane admin serve gateway", hashlib.sha256)
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,7 +159,9 @@ def _find_worker_problem(workflow: DescribeWorkflowExecutionResponse) -> Workflo
     task = workflow.pending_workflow_task
     is_waiting = task.state == PendingWorkflowTaskState.PENDING_WORKFLOW_TASK_STATE_SCHEDULED
     if is_waiting and _age(task.scheduled_time) > MAX_TASK_WAIT:
-        return WorkflowProblem("is waiting for a core worker", "Check that `runlane worker core` is running.")
+        return WorkflowProblem(
+            "is waiting for a core worker", "Check that `runlane admin serve core` is running."
+        )
     for activity in workflow.pending_activities:  # A batch has only one attempt.
         if activity.attempt > MAX_FAILURES:
             return WorkflowProblem(

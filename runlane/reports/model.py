@@ -124,7 +124,7 @@ async def _build_run_report(
             f"Open findings from earlier scans that this run did not recheck: {unchecked}."
         )
     report.warnings.extend(
-        f"{program.name} failed, so its results are incomplete. Test it with `runlane tool verify`."
+        f"{program.name} failed, so its results are incomplete. Test it with `runlane worker verify`."
         for program in summary.programs
         if program.status is ProgramStatus.FAILED
     )

@@ -14,7 +14,7 @@ def render_kinds() -> str:
     """Render the priority, limits and payload fields of each kind of work item as Markdown."""
     defaults = AttemptLimits()
     parts = [
-        "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`. Do not edit. -->",
+        "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane admin docs`. Do not edit. -->",
         "# Work kinds",
         "These kinds are built in. An application can add kinds or replace their handlers, as\n"
         "[Work queue](../guides/work-queue.md) describes. Higher priorities are claimed first.",
@@ -60,7 +60,7 @@ def _describe_type(schema: dict[str, object]) -> str:
 def render_event_classes() -> str:
     """Render `runlane_sdk.events`, which has a class for each event type that tasks can subscribe to."""
     parts = [
-        "# Generated from the event catalog by `runlane docs`. Do not edit.\n"
+        "# Generated from the event catalog by `runlane admin docs`. Do not edit.\n"
         '"""The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""\n\n'
         "from typing import Any\nfrom uuid import UUID\n\nfrom runlane_sdk.models import EventPayload"
     ]

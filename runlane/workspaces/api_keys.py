@@ -351,7 +351,7 @@ async def lock_issuer(conn: Connection, caller: Principal) -> list[UUID]:
     if len(issuers) > MAX_ISSUERS:
         detail = (
             f"Your access was passed on through {MAX_ISSUERS} members and API keys, which is the limit. "
-            "Use a link from `runlane sign-in` or a key from `runlane key create`."
+            "Use a link from `runlane sign-in` or a key from `runlane admin key create`."
         )
         raise Conflict(detail, code="issuer.too_many")
     return issuers
@@ -377,7 +377,7 @@ async def rotate_key(
         .returning(*query.columns(api_keys, NewKey), lifetime.label("lifetime"), now.label("now"))
     )
     row = await conn.fetchrow(*query.to_sql(statement))
-    row = require_found(row, "key", key_id, "List active keys with `runlane key list`.")
+    row = require_found(row, "key", key_id, "List active keys with `runlane admin key list`.")
     expires_at = None if row["lifetime"] is None else row["now"] + row["lifetime"]
     successor = await create_key(
         conn, replace(query.to_row(row, NewKey), expires_at=expires_at, issuers=issuers), pepper, actor

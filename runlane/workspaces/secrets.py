@@ -84,7 +84,7 @@ async def delete_secret(conn: Connection, workspace_id: UUID, name: str, audit: 
     """Delete a secret, or raise `secret.not_found`. Queued scan jobs that need the secret will fail."""
     statement = delete(secrets).where(secrets.c.workspace_id == workspace_id, secrets.c.name == name)
     deleted = await query.fetch_optional(conn, statement.returning(*_COLUMNS), SecretRow)
-    row = require_found(deleted, "secret", name, "List secrets with `runlane secret list`.")
+    row = require_found(deleted, "secret", name, "List secrets with `runlane config secret list`.")
     await record_audit(conn, audit, _audit_entry(AuditAction.SECRET_REMOVE, workspace_id, row))
     return row
 

@@ -95,7 +95,7 @@ async def find_workspace(conn: Connection, name_or_id: str) -> UUID:
         matches = workspaces.c.name == name_or_id
     statement = select(workspaces.c.id).where(matches, workspaces.c.deleted_at.is_(None))
     found: UUID | None = await query.fetch_value(conn, statement.order_by(workspaces.c.id).limit(1))
-    return require_found(found, "workspace", name_or_id, "Create it with `runlane workspace create`.")
+    return require_found(found, "workspace", name_or_id, "Create it with `runlane admin workspace create`.")
 
 
 async def list_workspaces(
@@ -118,7 +118,7 @@ async def delete_workspace(conn: Connection, workspace_id: UUID, audit: AuditCon
     await MEMBER_QUOTA.lock(conn, workspace_id)
     mark = update(workspaces).filter_by(id=workspace_id, deleted_at=None).returning(workspaces.c.name)
     found = await query.fetch_value(conn, mark.values(deleted_at=query.clock_timestamp()))
-    name = require_found(found, "workspace", workspace_id, "See `runlane workspace list`.")
+    name = require_found(found, "workspace", workspace_id, "See `runlane admin workspace list`.")
     await revoke_keys(conn, workspace_id, true(), audit)
     await revoke_workers(conn, workspace_id, true(), audit)
     event = envelope(
@@ -146,7 +146,7 @@ async def disallow_networks(
     for cidr in dict.fromkeys(map(_parse_cidr, networks)):
         name = await conn.fetchval(_DISALLOW_NETWORK, workspace_id, cidr)
         if name is None:
-            detail = f"{cidr} is not one of the allowed networks. See `runlane workspace list`."
+            detail = f"{cidr} is not one of the allowed networks. See `runlane admin workspace list`."
             raise Invalid(detail, code="workspace.network")
         await _emit_updated(conn, workspace_id, name, ["allowed_networks"], actor)
 

@@ -1,4 +1,4 @@
-# Generated from the event catalog by `runlane docs`. Do not edit.
+# Generated from the event catalog by `runlane admin docs`. Do not edit.
 """The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""
 
 from typing import Any

@@ -153,7 +153,7 @@ class BusChaosRun:
 
     async def _start_second_replica(self) -> None:
         env = {"RUNLANE_API_URL": self._platform.settings.api_url, "PYTHONUNBUFFERED": "1"}
-        argv = python_argv("runlane.cli", "lanes")
+        argv = python_argv("runlane.cli", "admin", "serve", "lanes")
         await self._platform.stack.start_process(ProcessSpec(REPLICAS[1], argv, env))
 
     async def _lanes_started(self) -> bool:

@@ -169,7 +169,9 @@ class _Scenario:
         assert await self._pool.fetchval(_ARE_DONE, [item]), "the lease expired"
 
     async def frozen_leader(self) -> None:
-        await self._stack.start_process(ProcessSpec("standby", python_argv("runlane.cli", "lanes")))
+        await self._stack.start_process(
+            ProcessSpec("standby", python_argv("runlane.cli", "admin", "serve", "lanes"))
+        )
         await self._until_true(
             "SELECT count(*) = 2 FROM pg_stat_activity"
             " WHERE application_name = 'runlane-relay' AND state_change > now() - interval '2 s'"
@@ -231,7 +233,7 @@ class _Scenario:
         workers = ("core", "results", "work")
         env = {"RUNLANE_TEMPORAL_ADDRESS": "127.0.0.1:1"}
         await self._stack.start_process(
-            ProcessSpec("waiting", python_argv("runlane.cli", "worker", "results"), env)
+            ProcessSpec("waiting", python_argv("runlane.cli", "admin", "serve", "results"), env)
         )
         await until(
             lambda: "server_unavailable" in self._stack.log_path("waiting").read_text(), poll_s=_POLL_S

@@ -111,7 +111,7 @@ def test_scan_worker_reaches_no_backing_server_or_metrics_port(site: Installatio
 def test_invited_worker_scans_its_own_network_through_a_proxy(site: Installation) -> None:
     recipe = f"FROM {third_party_images()['python']}\nRUN apt-get update && apt-get install -y tinyproxy-bin"
     site.engine.run("docker", "build", "--tag=office", "-", stdin=recipe)
-    site.cli("network", "create", "office", "10.77.0.0/24")
+    site.cli("target", "network", "create", "office", "10.77.0.0/24")
     site.cli("target", "create", INTRANET, "--network", "office")
 
     token = site.cli("worker", "invite", "branch", "--network", "office").split()[-1]

@@ -55,7 +55,7 @@ async def run_command(*arguments: str) -> Any:
 async def run_scans(state: Path) -> dict[str, Any]:
     os.environ.update(RUNLANE_STATE_DIR=str(state), RUNLANE_WORKER_TOOLSETS="probe=8,nmap=2,httpx=2")
     scan = ("scan", ZONE, "--ports", "80,6379")
-    verified = asyncio.create_task(run_command("tool", "verify", "nmap", "httpx"))
+    verified = asyncio.create_task(run_command("worker", "verify", "nmap", "httpx"))
     async with open_platform(PlatformOptions(state, (NETWORK,)), os.environ) as platform:
         results = {
             "before": await run_command(*scan, "--no-external"),

@@ -44,7 +44,7 @@ async def list_lanes(context: Context) -> View:
         bus.lanes,
         columns,
         title="Event consumers of all workspaces",
-        empty="No lane has started yet. Run “runlane lanes”.",
+        empty="No lane has started yet. Run “runlane admin serve lanes”.",
         key="lane",
         actions=lambda lane: [f"/lanes/{lane.lane}/{'resume' if lane.paused_at else 'pause'}"],
     )

@@ -1,4 +1,4 @@
-# `runlane connector create connectors/ports_scanner/nmap --digest sha256:…` fills in the image that may run.
+# `runlane config connector create connectors/ports_scanner/nmap --digest sha256:…` fills in the image that may run.
 slug: nmap-container
 name: nmap in a container
 version: "7.93"

@@ -1,4 +1,4 @@
-"""The `runlane blackout` commands, which manage periods during which scan jobs do not start."""
+"""The `runlane policy blackout` commands, which manage periods during which scan jobs do not start."""
 
 from typing import Annotated
 

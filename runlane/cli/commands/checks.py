@@ -1,4 +1,4 @@
-"""The `runlane check` commands."""
+"""The `runlane config check` commands."""
 
 from typing import Annotated
 

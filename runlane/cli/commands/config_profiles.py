@@ -1,4 +1,4 @@
-"""The `runlane config-profile` commands."""
+"""The `runlane config profile` commands."""
 
 from typing import Annotated, Final
 

@@ -1,4 +1,4 @@
-"""The `runlane connector` commands, which manage scan tools packaged as container images."""
+"""The `runlane config connector` commands, which manage scan tools packaged as container images."""
 
 from pathlib import Path
 from typing import Annotated, Final

@@ -1,4 +1,4 @@
-"""The `runlane dlq` commands, which manage the events that consumers failed to handle (dead letters)."""
+"""The `runlane admin dlq` commands, which manage dead letters."""
 
 from typing import Annotated, Final
 

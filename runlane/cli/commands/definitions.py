@@ -1,4 +1,4 @@
-"""The `runlane definition` commands."""
+"""The `runlane config definition` commands."""
 
 import os
 import shlex
@@ -53,7 +53,7 @@ def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
     with NamedTemporaryFile("w", suffix=".yaml", delete=False) as file:
         file.write(text)
     path, editor = Path(file.name), os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
-    hint = f"edit {path}, then runlane definition save {path}"
+    hint = f"edit {path}, then runlane config definition save {path}"
     try:
         subprocess.run([*shlex.split(editor), path], check=True)  # The user's own editor.
     except (OSError, ValueError, subprocess.CalledProcessError) as error:

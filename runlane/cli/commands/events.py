@@ -1,4 +1,4 @@
-"""The `runlane event` commands."""
+"""The `runlane alert event` commands."""
 
 import json
 import time
@@ -132,7 +132,7 @@ def _print_event(subscription: Subscription, name: str, data: dict[str, object])
     elif name == "resync":
         note(
             "Some earlier entries could not be streamed and were skipped. "
-            "Use the matching `list` command, such as `runlane event list`, to see them."
+            "Use the matching `list` command, such as `runlane alert event list`, to see them."
         )
     elif name not in ("ready", "signed-out"):  # After the latter, reconnecting reports the invalid key.
         when = data.get("occurred_at") or data.get("time")

@@ -1,4 +1,4 @@
-"""The `runlane exclusion` commands."""
+"""The `runlane policy exclusion` commands."""
 
 from typing import Annotated
 

@@ -1,4 +1,4 @@
-"""The `runlane group` commands."""
+"""The `runlane target group` commands."""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -48,7 +48,7 @@ def create(name: str, tag: Rule = None, as_json: JsonFlag = False) -> None:
     """Create a group of targets.
 
     If you pass --tag, the group contains every target that has all of those tags. You can also add individual
-    targets with `runlane group add`.
+    targets with `runlane target group add`.
     """
     with open_client() as client:
         created = client.post(PATH, {"name": name, "tags": tag or []})

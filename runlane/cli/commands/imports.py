@@ -1,4 +1,4 @@
-"""The `runlane import` command."""
+"""The `runlane run import` command."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The `runlane integration` commands."""
+"""The `runlane alert integration` commands."""
 
 import json
 import sys
@@ -95,7 +95,7 @@ def create(
     with open_client() as client:
         created = client.post(PATH, body)
     value = created["signing_key"] or created["id"]
-    print_created(created, value, f"Next: runlane integration test {name}", as_json=as_json)
+    print_created(created, value, f"Next: runlane alert integration test {name}", as_json=as_json)
 
 
 @app.command("list")
@@ -185,7 +185,7 @@ def send_test(integration: Integration, as_json: JsonFlag = False) -> None:
         raise CommandError(
             "The test message could not be delivered to the integration.",
             ExitCode.CHECK_FAILED,
-            hint=f"runlane integration delivery {sent['id']}",
+            hint=f"runlane alert integration delivery {sent['id']}",
         )
 
 

@@ -81,20 +81,21 @@ _SERVICE_FIELDS: Final = (
 )  # fmt: skip
 
 
-def register(app: typer.Typer) -> None:
-    """Add a command group for each type of scan result."""
+def build_app() -> typer.Typer:
+    """Build `runlane asset`, with a subgroup for each other type of scan result."""
+    app = typer.Typer(no_args_is_help=True, help="Browse discovered hosts, services, URLs and screenshots.")
+    groups = {"asset": app}
     for noun, resource in _LISTS.items():
-        group = typer.Typer(no_args_is_help=True, help=resource.help)
-        group.command("list", help=resource.help)(_command(resource))
-        if noun == "asset":
-            group.command("show")(show_asset)
-            group.command("rescan")(rescans.rescan_asset)
-            group.command("delete")(delete_asset)
-        if noun == "screenshot":
-            group.command("download")(download_screenshot)
-        if noun == "service":
-            group.command("show")(show_service)
-        app.add_typer(group, name=noun)
+        if noun not in groups:
+            groups[noun] = typer.Typer(no_args_is_help=True, help=resource.help)
+            app.add_typer(groups[noun], name=noun)
+        groups[noun].command("list", help=resource.help)(_command(resource))
+    app.command("show")(show_asset)
+    app.command("rescan")(rescans.rescan_asset)
+    app.command("delete")(delete_asset)
+    groups["screenshot"].command("download")(download_screenshot)
+    groups["service"].command("show")(show_service)
+    return app
 
 
 def delete_asset(
@@ -153,7 +154,9 @@ def _resolve_service(client: ApiClient, text: str) -> str:
     query = {"host": host.strip("[]"), "port": port, "gone": "true", "sort": "-last_seen"}
     ids = [str(row["id"]) for row in client.items("/v1/services", query)]
     if not ids:
-        raise CommandError(f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane service list")
+        raise CommandError(
+            f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset service list"
+        )
     if ids[1:]:
         note(f"Showing the most recently seen match. Other matches: {', '.join(ids[1:])}.")
     return ids[0]

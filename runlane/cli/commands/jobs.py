@@ -155,7 +155,7 @@ def cancel(
             operation = wait_for_operation(client, str(operation["id"]))
     print_operation(operation, as_json)
     if operation["finished_at"] is None:
-        note("Cancellation is in progress. Follow it with `runlane operation show @last --wait`.")
+        note("Cancellation is in progress. Follow it with `runlane job operation show @last --wait`.")
 
 
 @app.command("priority")

@@ -45,7 +45,7 @@ _DELETED_COLUMNS: Final = (
 LOCAL_MEMBER: Final = "admin"
 """The member that `runlane up` creates."""
 
-Key = Annotated[str, typer.Argument(help="Key ID, from `runlane key list`.")]
+Key = Annotated[str, typer.Argument(help="Key ID, from `runlane admin key list`.")]
 
 
 @key_app.command("create")
@@ -137,7 +137,7 @@ def create_workspace(
     print_created(
         {"id": workspace_id, "name": name},
         workspace_id,
-        f"Next: runlane key create --workspace {workspace_id} 'first key'",
+        f"Next: runlane admin key create --workspace {workspace_id} 'first key'",
         as_json=as_json,
     )
 
@@ -226,7 +226,9 @@ def delete_workspace(
         return await workspace_service.delete_workspace(conn, workspace_id, AuditContext(reason=reason))
 
     row = asyncio.run(in_transaction(_load_settings(), operation))
-    message = f"Deleted workspace {row.name}. `runlane workspace list --deleted` shows when its data is gone."
+    message = (
+        f"Deleted workspace {row.name}. `runlane admin workspace list --deleted` shows when its data is gone."
+    )
     print_result({"id": str(row.id), "name": row.name}, message, as_json=as_json)
 
 

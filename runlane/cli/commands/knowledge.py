@@ -164,7 +164,7 @@ def add(
     if exposures:
         note(
             f"Open exposures (services that run a vulnerable version): {exposures}. "
-            "See `runlane exposure list`."
+            "See `runlane finding exposure list`."
         )
     if counts["failed"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)

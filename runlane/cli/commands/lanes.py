@@ -1,4 +1,4 @@
-"""The `runlane lane` commands."""
+"""The `runlane admin lane` commands."""
 
 from collections.abc import Mapping
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""The `runlane limit` commands."""
+"""The `runlane policy limit` commands."""
 
 from typing import Annotated
 
@@ -64,6 +64,6 @@ def delete(
             raise CommandError(
                 f"No job limit is set for {toolset or 'the workspace'}.",
                 ExitCode.NOT_FOUND,
-                hint="runlane limit list",
+                hint="runlane policy limit list",
             )
     print_result(result, f"Deleted limit {result['id']}.", as_json=as_json)

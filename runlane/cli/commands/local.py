@@ -17,15 +17,6 @@ StateDir = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    """Add the commands of this module to the `runlane` CLI."""
-    app.command("up")(up)
-    app.command("down")(down)
-    app.command("doctor")(doctor)
-    app.command("demo")(demo)
-    app.command("docs")(docs)
-
-
 def up(
     allow: Allow = None,
     state: StateDir = None,
@@ -125,7 +116,9 @@ def docs(
     if check and changed:
         names = ", ".join(str(path) for path in changed)
         raise CommandError(
-            f"These generated files are out of date: {names}.", ExitCode.CHECK_FAILED, hint="runlane docs"
+            f"These generated files are out of date: {names}.",
+            ExitCode.CHECK_FAILED,
+            hint="runlane admin docs",
         )
     for path in changed:
         note(f"Wrote {path}.")

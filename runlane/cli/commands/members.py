@@ -1,4 +1,4 @@
-"""The `runlane member`, `runlane session` and `runlane permission-group` commands."""
+"""The `runlane admin member`, `runlane admin session` and `runlane admin permission-group` commands."""
 
 from typing import Annotated, Final
 
@@ -87,7 +87,7 @@ def list_sessions(limit: Limit = 50, as_json: JsonFlag = False) -> None:
 
 @session_app.command("end")
 def end_session(
-    session: Annotated[str, typer.Argument(help="Session ID, from `runlane session list`.")],
+    session: Annotated[str, typer.Argument(help="Session ID, from `runlane admin session list`.")],
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -129,4 +129,4 @@ def _find_path(client: ApiClient, noun: str, text: str) -> str:
         if text in (row["name"], row["id"], str(row["id"])[-8:]):
             return f"/v1/{noun}s/{row['id']}"
     message = f"{noun.replace('-', ' ').capitalize()} {text!r} not found."
-    raise CommandError(message, ExitCode.NOT_FOUND, hint=f"runlane {noun} list")
+    raise CommandError(message, ExitCode.NOT_FOUND, hint=f"runlane admin {noun} list")

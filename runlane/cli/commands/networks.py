@@ -1,4 +1,4 @@
-"""The `runlane network` commands."""
+"""The `runlane target network` commands."""
 
 from typing import Annotated, Final
 
@@ -39,7 +39,7 @@ def create(
     """
     with open_client() as client:
         created = client.post(PATH, {"name": name, "cidrs": cidr})
-    hint = f"Next: runlane key create --network {name} 'workers of {name}'"
+    hint = f"Next: runlane admin key create --network {name} 'workers of {name}'"
     print_created(created, created["id"], hint, as_json=as_json)
 
 

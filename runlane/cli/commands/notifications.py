@@ -1,4 +1,4 @@
-"""The `runlane notification` commands."""
+"""The `runlane alert notification` commands."""
 
 from typing import Annotated, Final
 

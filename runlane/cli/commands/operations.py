@@ -1,4 +1,4 @@
-"""The `runlane operation` commands."""
+"""The `runlane job operation` commands."""
 
 import time
 from typing import Annotated, Final

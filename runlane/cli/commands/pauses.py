@@ -1,4 +1,4 @@
-"""The `runlane pause` commands, which keep new scan jobs from starting."""
+"""The `runlane policy pause` commands, which keep new scan jobs from starting."""
 
 import typer
 
@@ -62,7 +62,7 @@ def _find(client: ApiClient, path: str, toolset: str | None) -> object:
     raise CommandError(
         f"Scanning is not paused for {toolset or f'the {scope}'}, so there is no pause to delete.",
         ExitCode.NOT_FOUND,
-        hint="runlane pause list",
+        hint="runlane policy pause list",
     )
 
 

@@ -40,15 +40,6 @@ REQUIRED_SETTINGS: Final = {
 """The settings that each process checks at startup."""
 
 
-def register(app: typer.Typer) -> None:
-    """Add the commands of this module to the `runlane` CLI."""
-    app.command("api")(api)
-    app.command("gateway")(gateway)
-    app.command("lanes")(lanes)
-    app.command("migrate")(migrate)
-    app.command("init")(init)
-
-
 def api() -> None:
     """Run the REST API server."""
     from api.server import serve

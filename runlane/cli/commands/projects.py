@@ -1,4 +1,4 @@
-"""The `runlane project` commands."""
+"""The `runlane asset project` commands."""
 
 from typing import Annotated, Final
 

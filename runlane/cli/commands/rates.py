@@ -1,4 +1,4 @@
-"""The `runlane rate` commands."""
+"""The `runlane policy rate` commands."""
 
 from typing import Annotated
 
@@ -69,7 +69,7 @@ def delete(
                 f"Expected one rate limit whose ID ends in {rate!r}, but found {len(found)}. "
                 "Specify the full ID.",
                 ExitCode.NOT_FOUND,
-                hint="runlane rate list",
+                hint="runlane policy rate list",
             )
         result = client.delete(f"{path}/{found[0]['id']}", reason)
     print_result(result, f"Deleted rate limit {result['id']}.", as_json=as_json)

@@ -40,7 +40,9 @@ from runlane.cli.output import (
 from runlane.cli.reports import CHANGE_COLUMNS, describe_summary
 from runlane.core import names
 
-app = typer.Typer(no_args_is_help=True, help="Start, watch and control scan runs.")
+app = typer.Typer(
+    no_args_is_help=True, help="Start, watch and control scan runs, or import other scanners' results."
+)
 
 PATH = "/v1/runs"
 COLUMNS = (

@@ -11,11 +11,6 @@ from runlane.cli.options import DEFAULT_DEFINITION, Allow, Definition, JsonFlag,
 from runlane.core.rate import MAX_RATE
 
 
-def register(app: typer.Typer) -> None:
-    """Add the `scan` command to the `runlane` CLI."""
-    app.command("scan")(scan)
-
-
 def scan(
     targets: Annotated[
         list[str],

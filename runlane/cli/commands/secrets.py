@@ -1,4 +1,4 @@
-"""The `runlane secret` commands."""
+"""The `runlane config secret` commands."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The `runlane stats` and `runlane summary` commands."""
+"""The `runlane run stats` and `runlane asset summary` commands."""
 
 from typing import Annotated, Final
 
@@ -9,12 +9,6 @@ from runlane.cli.options import JsonFlag
 from runlane.cli.output import Column, print_all, print_resource
 
 COLUMNS: Final = (Column("METRIC", "metric"), Column("SINCE", "since"), Column("VALUE", "value"))
-
-
-def register(app: typer.Typer) -> None:
-    """Add the `stats` and `summary` commands to the `runlane` CLI."""
-    app.command("stats")(stats)
-    app.command("summary")(summary)
 
 
 def stats(

@@ -1,4 +1,4 @@
-"""The `runlane sweep` commands, which list and run the periodic maintenance tasks (sweeps).
+"""The `runlane admin sweep` commands, which list and run the periodic maintenance tasks (sweeps).
 
 They connect to Temporal directly, so they work without an API key.
 """
@@ -48,7 +48,8 @@ def list_sweeps(as_json: JsonFlag = False) -> None:
 
 @app.command("run")
 def run(
-    name: Annotated[str, typer.Argument(help="Name from `runlane sweep list`.")], as_json: JsonFlag = False
+    name: Annotated[str, typer.Argument(help="Name from `runlane admin sweep list`.")],
+    as_json: JsonFlag = False,
 ) -> None:
     """Run a periodic maintenance job (sweep) now, even if it is paused, and show its result."""
     parts = asyncio.run(_run(name))
@@ -94,7 +95,9 @@ async def _run(name: str) -> list[dict[str, object]]:
 
     if name not in SWEEPS:
         raise CommandError(
-            f"Maintenance task (sweep) {name!r} not found.", ExitCode.NOT_FOUND, hint="runlane sweep list"
+            f"Maintenance task (sweep) {name!r} not found.",
+            ExitCode.NOT_FOUND,
+            hint="runlane admin sweep list",
         )
     async with _temporal() as client:
         try:
@@ -108,17 +111,17 @@ async def _run(name: str) -> list[dict[str, object]]:
         except TimeoutError as error:
             raise CommandError(
                 f"Timed out waiting for maintenance task {name!r} to start. Its previous run may still be "
-                "in progress. Check with `runlane sweep list`.",
+                "in progress. Check with `runlane admin sweep list`.",
                 ExitCode.TIMED_OUT,
             ) from error
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
             message = (
-                f"Maintenance task {name!r} has no Temporal schedule yet. Start `runlane worker core`, "
+                f"Maintenance task {name!r} has no Temporal schedule yet. Start `runlane admin serve core`, "
                 "which creates it."
             )
-            raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane worker core") from error
+            raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane admin serve core") from error
 
 
 def _parts(result: "SweepResult") -> list[dict[str, object]]:

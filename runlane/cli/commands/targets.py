@@ -19,7 +19,9 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Manage the domains, addresses and networks to scan.")
+app = typer.Typer(
+    no_args_is_help=True, help="Manage the domains and addresses to scan, their groups and networks."
+)
 
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("TARGET", "value"), Column("NETWORK", "network_id"),

@@ -1,4 +1,4 @@
-"""The `runlane tool` commands."""
+"""The `runlane worker verify` command."""
 
 from dataclasses import asdict
 from typing import Annotated
@@ -9,10 +9,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag
 from runlane.cli.output import escape_controls, print_json
 
-app = typer.Typer(help="Test the external scanner programs on this host.", no_args_is_help=True)
 
-
-@app.command("verify")
 def verify(
     programs: Annotated[
         list[str] | None,
@@ -23,7 +20,7 @@ def verify(
     base: Annotated[str, typer.Option("--base", help="Loopback network of the lab.")] = "127.7.1.0/24",
     as_json: JsonFlag = False,
 ) -> None:
-    """Run each program against a local lab, and check that the expected results come back.
+    """Test this host's external scanner programs against a local lab.
 
     Run it on the scan worker's host, as the worker's user. Exit code 10 means that a program failed.
     """

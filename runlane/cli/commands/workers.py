@@ -19,8 +19,6 @@ from runlane.cli.output import (
 )
 
 app = typer.Typer(no_args_is_help=True, help="Run workers and manage the scan worker fleet.")
-app.command("core")(processes.core)
-app.command("results")(processes.results)
 app.command("queue")(processes.queue)
 app.command("scan")(processes.scan)
 

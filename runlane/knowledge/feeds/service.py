@@ -133,7 +133,7 @@ async def advance(conn: Connection) -> list[FeedRow]:
         )
         if (workspace_id := await query.fetch_value(conn, oldest.limit(1))) is None:
             raise Conflict(
-                "Create a workspace first, with `runlane workspace create`.", code="feed.no_workspace"
+                "Create a workspace first, with `runlane admin workspace create`.", code="feed.no_workspace"
             )
         (item,) = await enqueue(conn, workspace_id, [new_item(kinds.SYNC_FEED, payloads.FeedSync(feed=name))])
         await change(conn, name, status="running", item_id=item.id, error=None)

@@ -71,7 +71,7 @@ _SELECT: Final = (
     .order_by(connectors.c.slug, connectors.c.workspace_id.nulls_last())
 )
 _SELECT_MANIFEST: Final = select(connectors.c.manifest).filter_by(tool_id=bindparam("tool_id"))
-_HINT: Final = "See `runlane connector list`."
+_HINT: Final = "See `runlane config connector list`."
 
 
 async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:

@@ -110,7 +110,7 @@ async def delete_profile(
         .returning(*_COLUMNS)
     )
     row = await query.fetch_optional(conn, statement, ConfigProfileRow)
-    profile = require_found(row, "config_profile", profile_id, "See `runlane config-profile list`.")
+    profile = require_found(row, "config_profile", profile_id, "See `runlane config profile list`.")
     await _audit(conn, profile, audit, AuditAction.CONFIG_PROFILE_DELETE)
     return profile
 
@@ -146,7 +146,7 @@ async def with_profiles(conn: Connection, workspace_id: UUID, definition: Defini
         if (tool_id, name) not in options
     }
     if errors:
-        detail = "The definition refers to unknown config profiles. See `runlane config-profile list`."
+        detail = "The definition refers to unknown config profiles. See `runlane config profile list`."
         raise Invalid(detail, code="config_profile.unknown", fields=errors)
     return definition.with_profiles(options)
 
@@ -164,7 +164,7 @@ async def require_secrets(conn: Connection, workspace_id: UUID, definition: Defi
         if (missing := used - existing)
     }
     if errors:
-        detail = "The options refer to unknown secrets. Create them with `runlane secret set`."
+        detail = "The options refer to unknown secrets. Create them with `runlane config secret set`."
         raise Invalid(detail, code="secret.unknown", fields=errors)
 
 

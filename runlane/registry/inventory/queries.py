@@ -365,10 +365,10 @@ async def require_known_names(conn: Connection, workspace_id: UUID, filters: Inv
     """Raise `NotFound` for a mistyped project or assignee, which would seem to have no findings."""
     if filters.project is not None:
         found = await query.fetch_value(conn, select_project(workspace_id, filters.project))
-        require_found(found, "project", filters.project, "See `runlane project list`.")
+        require_found(found, "project", filters.project, "See `runlane asset project list`.")
     if filters.assignee and filters.assignee != UNASSIGNED:
         found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
-        require_found(found, "member", filters.assignee, "See `runlane member list`.")
+        require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
 
 
 def select_project(workspace_id: UUID, name: str) -> Statement:
@@ -405,7 +405,7 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
         asset_services, ServiceDetails, technologies=_technologies(), response=response
     ).where(asset_services.c.id == service_id, *_conditions(asset_services, workspace_id, InventoryFilter()))
     row = await query.fetch_optional(conn, statement, ServiceDetails)
-    return require_found(row, "service", service_id, "See `runlane service list`.")
+    return require_found(row, "service", service_id, "See `runlane asset service list`.")
 
 
 async def list_screenshots(

@@ -232,7 +232,7 @@ async def _to_columns(
         member = select(members.c.id).filter_by(workspace_id=workspace_id, subject=name, removed_at=None)
         values["assignee_id"] = await query.fetch_value(conn, member)
         if name and not values["assignee_id"]:
-            detail = f"{name!r} is not a member of this workspace. See `runlane member list`."
+            detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
             raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
     if "status" in values:
         is_resolved = values["status"] == FindingStatus.RESOLVED

@@ -119,7 +119,7 @@ async def delete_exclusion(
     """
     statement = delete(exclusions).filter_by(workspace_id=workspace_id, id=exclusion_id)
     row = await query.fetch_optional(conn, statement.returning(*_COLUMNS), ExclusionRow)
-    exclusion = require_found(row, "exclusion", exclusion_id, "See `runlane exclusion list`.")
+    exclusion = require_found(row, "exclusion", exclusion_id, "See `runlane policy exclusion list`.")
     await _audit(conn, exclusion, audit, AuditAction.EXCLUSION_REMOVE, {})
     return exclusion
 

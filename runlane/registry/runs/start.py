@@ -300,7 +300,7 @@ async def _check_noop_enabled(conn: Connection, definition: Definition) -> None:
     if step_id and not await query.fetch_value(conn, select(tools.c.enabled).filter_by(id="noop")):
         detail = (
             f"Step '{step_id}' uses the test tool 'noop', which is disabled. Use another tool, or ask the "
-            "operator to set RUNLANE_ENABLE_NOOP_TOOL=true for `runlane migrate` or `runlane up`."
+            "operator to set RUNLANE_ENABLE_NOOP_TOOL=true for `runlane admin migrate` or `runlane up`."
         )
         raise Invalid(detail, code="tool.disabled", fields={"definition": detail})
 

@@ -250,7 +250,7 @@ async def _fetch_group(
 ) -> GroupRow:
     statement = select(target_groups).where(_is_group(workspace_id, group_id))
     group = await query.fetch_optional(conn, statement.with_for_update() if lock else statement, GroupRow)
-    return require_found(group, "group", group_id, "List groups with `runlane group list`.")
+    return require_found(group, "group", group_id, "List groups with `runlane target group list`.")
 
 
 async def _save_next_version(conn: Connection, group: GroupRow, **values: object) -> GroupRow:

@@ -74,7 +74,7 @@ class AddressSpace:
 
 
 _COLUMNS: Final = query.columns(networks, NetworkRow, cidrs=cast(networks.c.cidrs, ARRAY(Text)))
-_NOT_FOUND_HINT: Final = "List networks with `runlane network list`."
+_NOT_FOUND_HINT: Final = "List networks with `runlane target network list`."
 
 _TARGETS_OUTSIDE: Final = """
 SELECT value FROM targets

@@ -137,7 +137,7 @@ async def find_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str
         return []
     rows = await conn.fetch(_RESOLVE_GROUPS, workspace_id, list(groups))
     if missing := sorted({row["name"] for row in rows if row["id"] is None}):
-        detail = f"Groups not found: {', '.join(missing[:5])}. List groups with `runlane group list`."
+        detail = f"Groups not found: {', '.join(missing[:5])}. List groups with `runlane target group list`."
         raise NotFound(detail, code="group.not_found", fields={"groups": detail})
     return sorted({row["id"] for row in rows})
 

@@ -37,7 +37,7 @@ def select_checks(tool: str, options: Mapping[str, Any]) -> list[Check]:
         check.compile_patterns()
     # dnscheck is not given the custom checks, so it cannot tell their IDs from mistakes.
     if tool != "dnscheck" and (unknown := set(options.get("only") or ()) - {*builtin_checks(), *custom}):
-        raise ValueError(f"No check is named {min(unknown)!r}. Use an ID from `runlane check list`")
+        raise ValueError(f"No check is named {min(unknown)!r}. Use an ID from `runlane config check list`")
     return [
         check
         for check in {**builtin_checks(), **custom}.values()

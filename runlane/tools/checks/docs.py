@@ -7,7 +7,7 @@ def render_checks() -> str:
     checks = builtin_checks()
     untested = sum(check.tested_with is None for check in checks.values())
     lines = [
-        "<!-- Generated from runlane/tools/checks/catalog by `runlane docs`. Do not edit. -->",
+        "<!-- Generated from runlane/tools/checks/catalog by `runlane admin docs`. Do not edit. -->",
         "# Built-in checks",
         "",
         f"Of these {len(checks)} checks, **{untested} have not been tested against a real server** "

@@ -72,10 +72,10 @@ async def test_cli_waits_for_retry_after_within_a_bound(
     await caller.http.get("/v1/targets")
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        write = await terminal.run("member", "invite", "bo@acme.test")
+        write = await terminal.run("admin", "member", "invite", "bo@acme.test")
         download = await terminal.run("report", "--output", "report.html")
         monkeypatch.setattr("runlane_sdk.rest._MAX_RATE_LIMIT_WAIT_S", 59)
-        refused = await terminal.run("member", "list")
+        refused = await terminal.run("admin", "member", "list")
 
     assert (write.code, download.code, refused.code, waits) == (0, 0, ExitCode.REFUSED, [60, 60])
     assert "Retrying in 60 s" in write.err

@@ -228,11 +228,11 @@ async def test_cli_shows_events_and_dead_letters(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed, shown, dlq, redriven, refused = await asyncio.gather(
-            terminal.run("event", "list", "--json"),
-            terminal.run("event", "show", str(newest), "--json"),
-            terminal.run("dlq", "list"),
-            terminal.run("dlq", "redrive", "--lane", "audit", "--json"),
-            terminal.run("lane", "status"),
+            terminal.run("alert", "event", "list", "--json"),
+            terminal.run("alert", "event", "show", str(newest), "--json"),
+            terminal.run("admin", "dlq", "list"),
+            terminal.run("admin", "dlq", "redrive", "--lane", "audit", "--json"),
+            terminal.run("admin", "lane", "status"),
         )
 
     assert json.loads(listed.out)["items"][0]["sequence"] == newest

@@ -37,15 +37,15 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
     unsure = await terminal.run("job", "cancel", "--run", run)
     both = await terminal.run("job", "cancel", job, "--run", run)
     higher = await terminal.run("job", "priority", job[-8:], "high", "--json")
-    step = await terminal.run("step", "priority", run, "ports", "low", "--json")
+    step = await terminal.run("run", "step", "priority", run, "ports", "low", "--json")
     paused = await terminal.run("run", "pause", run, "--reason", "lunch", "--json")
-    tools = await terminal.run("pause", "create", "--toolset", "probe", "--json")
-    listed = await terminal.run("pause", "list")
-    lifted = await terminal.run("pause", "delete", "--toolset", "probe", "--json")
-    nothing = await terminal.run("pause", "delete")
+    tools = await terminal.run("policy", "pause", "create", "--toolset", "probe", "--json")
+    listed = await terminal.run("policy", "pause", "list")
+    lifted = await terminal.run("policy", "pause", "delete", "--toolset", "probe", "--json")
+    nothing = await terminal.run("policy", "pause", "delete")
     resumed = await terminal.run("run", "resume", run, "--json")
     many = await terminal.run("job", "cancel", "--run", run, "--yes", "--wait", "--json")
-    operation = await terminal.run("operation", "show", "@last", "--json")
+    operation = await terminal.run("job", "operation", "show", "@last", "--json")
     again = await terminal.run("job", "rerun", job, "--json")
     early = await terminal.run("run", "rerun", run, "--from", "subdomains")
 
@@ -136,11 +136,13 @@ async def test_definition_is_read_from_a_yaml_file(terminal: Terminal) -> None:
 
 
 async def test_workspace_and_key_made_by_an_operator_work(terminal: Terminal) -> None:
-    workspace = await terminal.run("workspace", "create", "acme", "--allow", "127.7.0.0/24", "--json")
-    twin = await terminal.run("workspace", "create", "acme")
-    arguments = ["key", "create", "reader", "-w", "acme", "--scope", "runs:read", "--days", "1"]
+    workspace = await terminal.run(
+        "admin", "workspace", "create", "acme", "--allow", "127.7.0.0/24", "--json"
+    )
+    twin = await terminal.run("admin", "workspace", "create", "acme")
+    arguments = ["admin", "key", "create", "reader", "-w", "acme", "--scope", "runs:read", "--days", "1"]
     key = await terminal.run(*arguments, "--json")
-    strange = await terminal.run("key", "create", "x", "-w", "acme", "--scope", "all")
+    strange = await terminal.run("admin", "key", "create", "x", "-w", "acme", "--scope", "all")
 
     reader = Terminal(terminal.url, str(key.json["key"]), terminal.cwd, terminal.settings)
     read, written = await reader.run("run", "list"), await reader.run("target", "create", "127.7.0.3")
@@ -169,16 +171,19 @@ TARGET_COMMANDS = (
     "target show {}",
     "target move {} --no-network",
     "target tag prod --target {}",
-    "summary {}",
+    "asset summary {}",
     "run start --target {}",
     "schedule create nightly --cron @daily --target {}",
-    *(f"{noun} list --target {{}}" for noun in ("finding", "asset", "service", "url", "screenshot")),
-    "exclusion create --port 22 --target {}",
-    "blackout weekly 1 09:00 10:00 --target {}",
-    "rate set 100 --target {}",
-    "notification mute --target {}",
-    "notification rule set mine --target {}",
-    "project create shop --rule target={}",
+    *(
+        f"{noun} list --target {{}}"
+        for noun in ("finding", "asset", "asset service", "asset url", "asset screenshot")
+    ),
+    "policy exclusion create --port 22 --target {}",
+    "policy blackout weekly 1 09:00 10:00 --target {}",
+    "policy rate set 100 --target {}",
+    "alert notification mute --target {}",
+    "alert notification rule set mine --target {}",
+    "asset project create shop --rule target={}",
 )
 
 
@@ -202,22 +207,25 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
         "run",
         "job",
         "target",
-        "group",
-        "network",
-        "project",
+        "target group",
+        "target network",
+        "asset project",
         "schedule",
-        "definition",
-        "integration",
-        "operation",
+        "config definition",
+        "alert integration",
+        "job operation",
         "worker",
         "work",
-        "dlq",
+        "admin dlq",
     )
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]
-    cases += [(group, "delete", unknown) for group in ("blackout", "exclusion", "config-profile", "rate")]
-    cases += [("secret", "delete", "missing"), ("connector", "show", "missing")]
+    cases += [
+        (group, "delete", unknown)
+        for group in ("policy blackout", "policy exclusion", "config profile", "policy rate")
+    ]
+    cases += [("config secret", "delete", "missing"), ("config connector", "show", "missing")]
     for group, verb, value in cases:
-        result = await terminal.run(group, verb, value)
+        result = await terminal.run(*group.split(), verb, value)
 
         assert result.code == ExitCode.NOT_FOUND, result.err
         assert repr(value) in result.err
@@ -226,11 +234,11 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
 
 async def test_refused_private_address_suggests_a_working_remedy(terminal: Terminal, caller: Caller) -> None:
     refused = await terminal.run("target", "create", "192.168.1.10")
-    await terminal.run("workspace", "update", str(caller.workspace_id), "--allow", "192.168.1.0/24")
+    await terminal.run("admin", "workspace", "update", str(caller.workspace_id), "--allow", "192.168.1.0/24")
     await terminal.run("target", "create", "192.168.1.10")
 
-    assert "runlane workspace update WORKSPACE --allow CIDR" in refused.err
-    assert (await terminal.run("summary", "192.168.1.10")).code == 0
+    assert "runlane admin workspace update WORKSPACE --allow CIDR" in refused.err
+    assert (await terminal.run("asset", "summary", "192.168.1.10")).code == 0
 
 
 async def test_jobs_and_runs_show_what_is_scanned(terminal: Terminal) -> None:
@@ -265,5 +273,5 @@ async def test_run_links_to_the_temporal_ui(terminal: Terminal, monkeypatch: pyt
 
 
 async def test_builtin_definition_is_listed_and_shown(terminal: Terminal) -> None:
-    assert "domain_discovery" in (await terminal.run("definition", "list")).out
-    assert "dnsprobe" in (await terminal.run("definition", "show", "domain_discovery")).out
+    assert "domain_discovery" in (await terminal.run("config", "definition", "list")).out
+    assert "dnsprobe" in (await terminal.run("config", "definition", "show", "domain_discovery")).out

@@ -16,14 +16,28 @@ from tests.support.cli import Terminal, run_cli
 pytestmark = pytest.mark.integration
 
 BY_ID = (
-    "finding triage accepted {finding_id} --reason Known", "finding show {finding_id}",
-    "asset show {asset_id}", "service show {service_id}", "target show {target_id}", "run show {run_id}",
-    "job show {job_id}", "schedule show {schedule_id}", "work show {item_id}", "worker show {worker_id}",
-    "dlq show {letter_id}", "operation show {operation_id}", "integration delivery {delivery_id}",
-    "definition show {definition_id}", "blackout rm {window_id}", "exclusion rm {exclusion_id}",
-    "notification unmute {mute_id}", "notification rule rm {rule_id}", "session end {session_id}",
-    "member rm {member_id}", "key revoke {key_id}",
-)  # fmt: skip
+    "finding triage accepted {finding_id} --reason Known",
+    "finding show {finding_id}",
+    "asset show {asset_id}",
+    "asset service show {service_id}",
+    "target show {target_id}",
+    "run show {run_id}",
+    "job show {job_id}",
+    "schedule show {schedule_id}",
+    "work show {item_id}",
+    "worker show {worker_id}",
+    "admin dlq show {letter_id}",
+    "job operation show {operation_id}",
+    "alert integration delivery {delivery_id}",
+    "config definition show {definition_id}",
+    "policy blackout rm {window_id}",
+    "policy exclusion rm {exclusion_id}",
+    "alert notification unmute {mute_id}",
+    "alert notification rule rm {rule_id}",
+    "admin session end {session_id}",
+    "admin member rm {member_id}",
+    "admin key revoke {key_id}",
+)
 
 
 @pytest.fixture
@@ -50,15 +64,17 @@ async def test_definition_can_be_edited_and_saved_as_shown(
     terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VISUAL", "sed -i s/builtin_only/mine/")
-    first = (await terminal.run("definition", "edit", "builtin_only", "--json")).json
+    first = (await terminal.run("config", "definition", "edit", "builtin_only", "--json")).json
     for version, options in enumerate(([], ["--json"]), 2):
-        (terminal.cwd / "shown").write_text((await terminal.run("definition", "show", "mine", *options)).out)
-        saved = (await terminal.run("definition", "save", "shown", "--json")).json
+        (terminal.cwd / "shown").write_text(
+            (await terminal.run("config", "definition", "show", "mine", *options)).out
+        )
+        saved = (await terminal.run("config", "definition", "save", "shown", "--json")).json
         assert (saved["version"], saved["body"]) == (version, first["body"])
 
     monkeypatch.setenv("VISUAL", "sed -i s/dnsprobe/typo/")
     monkeypatch.setattr("tempfile.tempdir", str(terminal.cwd))
-    refused = await terminal.run("definition", "edit", "mine")
+    refused = await terminal.run("config", "definition", "edit", "mine")
     [kept] = terminal.cwd.glob("*.yaml")
     assert (refused.code, str(kept) in refused.err) == (ExitCode.REFUSED, True)
 

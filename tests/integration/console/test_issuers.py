@@ -208,9 +208,11 @@ async def test_sessions_are_listed_and_ended_from_the_cli(
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        rows = [line.split("\t") for line in (await terminal.run("session", "list")).out.splitlines()]
+        rows = [
+            line.split("\t") for line in (await terminal.run("admin", "session", "list")).out.splitlines()
+        ]
         ids = {row[1]: row[0] for row in rows}
-        codes = [(await terminal.run("session", "end", ids[EVE])).code for _ in range(2)]
+        codes = [(await terminal.run("admin", "session", "end", ids[EVE])).code for _ in range(2)]
     assert codes == [0, ExitCode.NOT_FOUND]
     assert_problem(await caller.http.delete(f"/v1/sessions/{ids[MEMBER]}"), 403, "scope.not_grantable")
     assert [await is_signed_in(eve), await is_signed_in(console)] == [False, True]

@@ -53,25 +53,25 @@ async def test_cli_changes_apply_to_an_open_session_and_are_published(
             assert result.code == code, result.err
             return result.out
 
-        await run("permission-group save team --scope runs:read")
-        link = await run("member invite Bo@Acme.test --group team")
-        assert "bo@acme.test\tteam\tinvited" in await run("member list")
+        await run("admin permission-group save team --scope runs:read")
+        link = await run("admin member invite Bo@Acme.test --group team")
+        assert "bo@acme.test\tteam\tinvited" in await run("admin member list")
         assert [await follow(browser, link) for _ in range(2)] == [200, 401]
-        await run("member invite bo@acme.test", ExitCode.REFUSED)
+        await run("admin member invite bo@acme.test", ExitCode.REFUSED)
         await browser.open("/runs")
-        await run("permission-group save team --scope jobs:read")
+        await run("admin permission-group save team --scope jobs:read")
         assert (await browser.http.get("/runs")).status_code == 403
-        await run("permission-group delete team", ExitCode.REFUSED)
-        await run("member update BO@acme.test --group viewers")
+        await run("admin permission-group delete team", ExitCode.REFUSED)
+        await run("admin member update BO@acme.test --group viewers")
         assert text_of(await browser.open("/runs"), "h1") == "Runs"
-        await run("permission-group delete team")
-        unused = await run("member link bo@acme.test")
-        await run("member remove bo@acme.test")
-        await run("member invite bo@acme.test")
+        await run("admin permission-group delete team")
+        unused = await run("admin member link bo@acme.test")
+        await run("admin member remove bo@acme.test")
+        await run("admin member invite bo@acme.test")
         assert text_of(await browser.open("/runs"), "h1") == "Sign in"
         assert await follow(browser, unused) == 401
-        await run("member remove bo@acme.test")
-        await run("member remove bo@acme.test", ExitCode.NOT_FOUND)
+        await run("admin member remove bo@acme.test")
+        await run("admin member remove bo@acme.test", ExitCode.NOT_FOUND)
 
     events = await api.pool.fetch("SELECT type FROM outbox WHERE type ~ '^(member|permission)' ORDER BY id")
     assert [event["type"] for event in events] == [

@@ -157,7 +157,7 @@ def test_parsed_revisions_match_alembic() -> None:
 
 async def run_migrate_check(database: Database) -> int | None:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.cli", "migrate", "--check"),
+        *(sys.executable, "-m", "runlane.cli", "admin", "migrate", "--check"),
         env={"PATH": os.environ["PATH"], "RUNLANE_DATABASE_SYSTEM_URL": database.system},
         stderr=asyncio.subprocess.PIPE,
     )

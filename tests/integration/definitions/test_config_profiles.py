@@ -88,9 +88,11 @@ async def test_profile_options_are_validated_like_step_options(caller: Caller, p
 async def test_cli_manages_profiles(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        saved = await terminal.run("config-profile", "save", "nuclei", "gentle", "--set", "rate=5", "--json")
-        listed = await terminal.run("config-profile", "list", "--json")
-        deleted = await terminal.run("config-profile", "delete", "@last", "--json")
+        saved = await terminal.run(
+            "config", "profile", "save", "nuclei", "gentle", "--set", "rate=5", "--json"
+        )
+        listed = await terminal.run("config", "profile", "list", "--json")
+        deleted = await terminal.run("config", "profile", "delete", "@last", "--json")
 
     assert (saved.code, listed.code, deleted.code) == (0, 0, 0), listed.err
     assert saved.json["options"] == {"rate": 5}

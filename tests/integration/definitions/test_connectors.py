@@ -273,14 +273,14 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
     digest = str(ECHO["digest"])
     async with api.caller("ours") as own, api.caller("theirs") as other_tenant, served(api.app) as url:
         terminal = Terminal(url, own.key, tmp_path, api.settings)
-        invalid = await terminal.run("connector", "validate", ".")
-        valid = await terminal.run("connector", "validate", ".", "--digest", digest, "--json")
+        invalid = await terminal.run("config", "connector", "validate", ".")
+        valid = await terminal.run("config", "connector", "validate", ".", "--digest", digest, "--json")
         added = await terminal.run(
-            "connector", "create", ".", "--digest", digest, "--reason", "new", "--json"
+            "config", "connector", "create", ".", "--digest", digest, "--reason", "new", "--json"
         )
-        listed = await terminal.run("connector", "list", "--json")
-        shown = await terminal.run("connector", "show", "echo")
-        off = await terminal.run("connector", "disable", "echo", "--json")
+        listed = await terminal.run("config", "connector", "list", "--json")
+        shown = await terminal.run("config", "connector", "show", "echo")
+        off = await terminal.run("config", "connector", "disable", "echo", "--json")
         plan = await own.http.post(
             "/v1/runs?plan=true",
             json={
@@ -288,7 +288,7 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
                 "targets": [await api.add_target(own)],
             },
         )
-        on = await terminal.run("connector", "enable", "echo")
+        on = await terminal.run("config", "connector", "enable", "echo")
 
         cross_tenant = await other_tenant.http.post("/v1/connectors/echo/disable")
         hidden = await other_tenant.http.get("/v1/connectors")

@@ -90,7 +90,7 @@ async def test_outdated_schema_suggests_migration(stack: Stack, configure: Confi
     checks = await check_postgres(configure(RUNLANE_DATABASE_URL=empty))
 
     assert _by_name(checks)["schema"].level is CheckLevel.FAIL
-    assert "runlane migrate" in _by_name(checks)["schema"].detail
+    assert "runlane admin migrate" in _by_name(checks)["schema"].detail
 
 
 async def test_swapped_database_roles_are_found(stack: Stack, configure: Configure) -> None:

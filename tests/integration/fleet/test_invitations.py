@@ -82,6 +82,6 @@ async def test_operators_token_holds_the_authority_but_no_private_key(
     token = InvitationToken.decode(str((await terminal.run(*arguments)).json["token"]))
 
     assert (token.url, token.name, token.ca) == (terminal.url, "office", certificate.strip())
-    assert "Invitation for office" in str((await terminal.run("key", "list", "--json")).json)
+    assert "Invitation for office" in str((await terminal.run("admin", "key", "list", "--json")).json)
     authority.ca_file.write_text(certificate * 50)
     assert "RUNLANE_PUBLIC_CA_FILE" in (await terminal.run(*arguments[:-1])).err

@@ -74,11 +74,11 @@ async def test_cli_download_does_not_overwrite_a_file(
     await take_screenshot(inventory, settings)
     async with api.caller_in(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
-        listed = await terminal.run("screenshot", "list", "--json")
+        listed = await terminal.run("asset", "screenshot", "list", "--json")
         (row,) = json.loads(listed.out)["items"]
 
-        saved = await terminal.run("screenshot", "download", row["id"], "page.png")
-        again = await terminal.run("screenshot", "download", row["id"], "page.png")
+        saved = await terminal.run("asset", "screenshot", "download", row["id"], "page.png")
+        again = await terminal.run("asset", "screenshot", "download", row["id"], "page.png")
 
     assert (saved.code, again.code) == (0, ExitCode.USAGE), saved.err
     assert (tmp_path / "page.png").read_bytes() == png()

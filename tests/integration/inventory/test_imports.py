@@ -154,10 +154,10 @@ async def test_command_imports_files_without_a_scan_worker(
         (tmp_path / name).write_bytes(content)
     async with served(api.app) as url, run_core_services(api.settings):
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        text = await terminal.run("import", "missing.xml", *files)
+        text = await terminal.run("run", "import", "missing.xml", *files)
         with (tmp_path / "ports.jsonl").open() as stdin:
             monkeypatch.setattr("runlane.cli.commands.imports.sys", SimpleNamespace(stdin=stdin))
-            repeated = await terminal.run("import", "-", "--format", "naabu", "--json")
+            repeated = await terminal.run("run", "import", "-", "--format", "naabu", "--json")
         runs = await terminal.run("run", "list", "--kind", "import")
 
     assert (text.code, repeated.code) == (ExitCode.REFUSED, ExitCode.OK)

@@ -54,7 +54,7 @@ async def test_commands_reach_every_kind(
         assert "skipped    in/logo.png: Unsupported format" in added
         assert "4 ingested, 2 failed, 1 skipped." in added
         row = "2.2.22\tCVE-2099-0001\thigh\tTrue\taffected\t2.2.34"
-        assert row in await run("exposure list --target legacy.test --exploited --severity high")
+        assert row in await run("finding exposure list --target legacy.test --exploited --severity high")
         assert "- Dissent: `critical` (LABDB [2])" in await run("knowledge show labdb-2099-1")
         assert "CVE-2099-0002\tmedium" in await run("knowledge search openssh timing")
         assert "escapes the document root" in await run("knowledge search escaping")
@@ -76,7 +76,7 @@ async def test_commands_reach_every_kind(
         assert "ours" in await run("knowledge status")
         await run("knowledge refresh")
         await run("knowledge delete in/exploited.json")
-        assert "CVE" not in await run("exposure list --exploited")
+        assert "CVE" not in await run("finding exposure list --exploited")
 
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
         (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"

@@ -215,17 +215,17 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
         entry_id: UUID = await pool.fetchval("SELECT id FROM dead_letters")
         terminal = Terminal(url, key, tmp_path, api.settings)
-        none = await terminal.run("dlq", "purge", "--unroutable")
+        none = await terminal.run("admin", "dlq", "purge", "--unroutable")
         by_tenant = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(entry_id)]})
         purged = await terminal.run(
-            "dlq", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
+            "admin", "dlq", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
         )
-        listed = await terminal.run("dlq", "list", "--unroutable", "--json")
+        listed = await terminal.run("admin", "dlq", "list", "--unroutable", "--json")
         await until(lambda: _is_gone(pool, redis))
-        paused = await terminal.run("lane", "pause", "audit", "--reason", "a move")
-        status = await terminal.run("lane", "status")
-        again = await terminal.run("lane", "pause", "audit")
-        resumed = await terminal.run("lane", "resume", "audit", "--json")
+        paused = await terminal.run("admin", "lane", "pause", "audit", "--reason", "a move")
+        status = await terminal.run("admin", "lane", "status")
+        again = await terminal.run("admin", "lane", "pause", "audit")
+        resumed = await terminal.run("admin", "lane", "resume", "audit", "--json")
 
     assert none.code != 0
     assert by_tenant.json() == {"count": 0}

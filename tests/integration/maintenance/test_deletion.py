@@ -254,6 +254,6 @@ async def test_cli_needs_confirmation_and_frees_the_name(terminal: Terminal) -> 
         "create old",
         "list --deleted",
     ]
-    results = [await terminal.run("workspace", *command.split()) for command in commands]
+    results = [await terminal.run("admin", "workspace", *command.split()) for command in commands]
     assert [result.code for result in results] == [0, ExitCode.USAGE, 0, ExitCode.NOT_FOUND, 0, 0]
     assert [results[index].out.strip() in results[-1].out for index in (0, 4)] == [True, False]

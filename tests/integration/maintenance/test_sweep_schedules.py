@@ -132,12 +132,14 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
 
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
-    """Run `runlane sweep …` and return its exit code and output."""
+    """Run `runlane admin sweep …` and return its exit code and output."""
     env = {
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
         "RUNLANE_STATE_DIR": str(settings.state_dir),
     }
-    result = await asyncio.to_thread(run_cli, "sweep", *arguments, cwd=settings.state_dir.parent, env=env)
+    result = await asyncio.to_thread(
+        run_cli, "admin", "sweep", *arguments, cwd=settings.state_dir.parent, env=env
+    )
     return result.code, result.out
 
 

@@ -178,7 +178,7 @@ async def test_doctor_names_the_gateways_certificate_error(
 
     assert check.level is CheckLevel.FAIL, check.detail
     assert "certificate" in check.detail
-    assert "runlane gateway" not in check.detail
+    assert "runlane admin serve gateway" not in check.detail
 
 
 def shipped_proxy(identity: Identity, port: int, upstreams: Mapping[str, int]) -> str:

@@ -132,11 +132,13 @@ async def test_limits_and_shares_are_set_on_the_command_line(
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        put = await terminal.run("limit", "set", "--toolset", "probe", "--in-progress", "4", "--json")
-        listed = await terminal.run("limit", "list")
-        removed = await terminal.run("limit", "delete", "--toolset", "probe")
+        put = await terminal.run(
+            "policy", "limit", "set", "--toolset", "probe", "--in-progress", "4", "--json"
+        )
+        listed = await terminal.run("policy", "limit", "list")
+        removed = await terminal.run("policy", "limit", "delete", "--toolset", "probe")
         rules = await terminal.run(
-            "workspace", "update", "ours", "--allow-shared", "--shared-fraction", "0.25", "--json"
+            "admin", "workspace", "update", "ours", "--allow-shared", "--shared-fraction", "0.25", "--json"
         )
 
     assert put.json["max_in_progress"] == 4

@@ -172,10 +172,10 @@ async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_pa
     async with api.caller("ours") as owner, api.caller("theirs") as other_tenant, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, api.settings)
         added = await terminal.run(
-            "exclusion", "create", "--domain", "pay.example.com", "--reason", "fragile", "--json"
+            "policy", "exclusion", "create", "--domain", "pay.example.com", "--reason", "fragile", "--json"
         )
-        both = await terminal.run("exclusion", "create", "--domain", "a.test", "--port", "22")
-        listed = await terminal.run("exclusion", "list", "--json")
+        both = await terminal.run("policy", "exclusion", "create", "--domain", "a.test", "--port", "22")
+        listed = await terminal.run("policy", "exclusion", "list", "--json")
         row = added.json
 
         bad = await owner.http.post("/v1/exclusions", json={"kind": "network", "value": "10.0.0.1/8"})
@@ -184,7 +184,7 @@ async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_pa
             "/v1/exclusions", json={"kind": "port", "value": "22", "target_id": row["id"]}
         )
         refused = await owner.http.post("/v1/platform/exclusions", json={"kind": "port", "value": "22"})
-        removed = await terminal.run("exclusion", "delete", str(row["id"]), "--json")
+        removed = await terminal.run("policy", "exclusion", "delete", str(row["id"]), "--json")
 
     assert (row["kind"], row["value"], row["reason"], row["jobs"]) == (
         "domain",

@@ -340,14 +340,14 @@ async def test_cli_manages_projects(api: ApiHarness, caller: Caller, tmp_path: P
 
 async def _run_cli_commands(terminal: Terminal) -> None:
     created = await terminal.run(
-        "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
+        "asset", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
     )
-    listed = await terminal.run("project", "list", "--json")
-    edited = await terminal.run("project", "update", "shop", "--rule", "tag=shop", "--json")
-    shown = await terminal.run("project", "show", "shop")
-    inside = await terminal.run("project", "assets", "shop", "--json")
-    wrong = await terminal.run("project", "update", "shop", "--rule", "shop.test")
-    deleted = await terminal.run("project", "delete", "shop")
+    listed = await terminal.run("asset", "project", "list", "--json")
+    edited = await terminal.run("asset", "project", "update", "shop", "--rule", "tag=shop", "--json")
+    shown = await terminal.run("asset", "project", "show", "shop")
+    inside = await terminal.run("asset", "project", "assets", "shop", "--json")
+    wrong = await terminal.run("asset", "project", "update", "shop", "--rule", "shop.test")
+    deleted = await terminal.run("asset", "project", "delete", "shop")
 
     assert [item.code for item in (created, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err
     assert '"name":"shop"' in listed.out

@@ -306,14 +306,14 @@ async def test_commands_show_details_and_write_reports(
     expected = {
         "finding show @last": ["CVE-2099-1234", "7.5", "Evidence\n  ref: main", "Remediation\n  Deny it."],
         f"finding list --run {run_id} --port 8080 --cve CVE-2099-1234": [GIT],
-        f"service show {WEB}": ["x-minute: 2", f"302 {ORIGIN}", "ab" * 32],
-        "service list --product openssh": ["OpenSSH\t9.2"],
+        f"asset service show {WEB}": ["x-minute: 2", f"302 {ORIGIN}", "ab" * 32],
+        "asset service list --product openssh": ["OpenSSH\t9.2"],
         f"run diff {run_id}": [f"new\tfinding\t{GIT}"],
         "report --target lab.test --format csv": ["high,Exposed .git"],
         "report --output out.html": [],
-        "workspace update w --allow 10.1.0.0/16 --allow 10.2.0.0/16": ["10.1.0.0/16, 10.2.0.0/16"],
-        "workspace update w --disallow 10.1.0.0/16 --json": ['["10.2.0.0/16"'],
-        "workspace list": ["w\t10.2.0.0/16"],
+        "admin workspace update w --allow 10.1.0.0/16 --allow 10.2.0.0/16": ["10.1.0.0/16, 10.2.0.0/16"],
+        "admin workspace update w --disallow 10.1.0.0/16 --json": ['["10.2.0.0/16"'],
+        "admin workspace list": ["w\t10.2.0.0/16"],
     }
 
     async with served(api.app) as url:

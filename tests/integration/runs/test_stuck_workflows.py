@@ -144,7 +144,7 @@ async def test_missing_core_worker_is_reported_but_replaces_nothing(
     problem = await find_problem(sweeps.temporal, run_id)
 
     assert problem
-    assert "runlane worker core" in problem.remedy
+    assert "runlane admin serve core" in problem.remedy
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts(1, 0)
 
 

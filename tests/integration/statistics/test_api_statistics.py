@@ -90,11 +90,11 @@ async def test_cli_shows_statistics_and_summaries(
     await project_events(pool, [failed(caller.workspace_id)])
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        listed = await terminal.run("stats", "jobs", "--days", "7", "--by", "month")
-        rows = await terminal.run("stats", "--json")
-        workspace = await terminal.run("summary")
-        one = await terminal.run("summary", target, "--json")
-        wrong = await terminal.run("stats", "nothing")
+        listed = await terminal.run("run", "stats", "jobs", "--days", "7", "--by", "month")
+        rows = await terminal.run("run", "stats", "--json")
+        workspace = await terminal.run("asset", "summary")
+        one = await terminal.run("asset", "summary", target, "--json")
+        wrong = await terminal.run("run", "stats", "nothing")
 
     assert "jobs.failed" in listed.out
     assert [row["metric"] for row in rows.json["items"]] == ["jobs.failed"]  # type: ignore[attr-defined]  # JSON

@@ -321,16 +321,16 @@ async def test_cli_manages_groups_schedules_and_blackouts(
         done = [
             await terminal.run(*command.split(), "--json")
             for command in (
-                "group create shops --tag prod",
-                "group add shops --file members.txt",
-                "group targets shops --sort value",
+                "target group create shops --tag prod",
+                "target group add shops --file members.txt",
+                "target group targets shops --sort value",
                 "target tag eu ^prod --group shops",
                 "run start --group shops --definition domain_discovery",
                 "schedule create nightly --group shops --tag lab --cron @daily",
                 "schedule update nightly --every 7200 --name often",
                 "schedule run often",
-                "blackout once 2099-01-01T00:00:00Z 2099-01-02T00:00:00Z --group shops --cancel",
-                "group update shops --name stores --no-tags",
+                "policy blackout once 2099-01-01T00:00:00Z 2099-01-02T00:00:00Z --group shops --cancel",
+                "target group update shops --name stores --no-tags",
                 "run plan --tag lab",
             )
         ]

@@ -316,16 +316,16 @@ async def _waits(pool: Pool) -> bool:
 async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        created = await terminal.run("network", "create", "site", SITE, "--json")
-        edited = await terminal.run("network", "update", "site", "--cidr", "10.1.0.0/17")
-        shown = await terminal.run("network", "show", "site")
+        created = await terminal.run("target", "network", "create", "site", SITE, "--json")
+        edited = await terminal.run("target", "network", "update", "site", "--cidr", "10.1.0.0/17")
+        shown = await terminal.run("target", "network", "show", "site")
         added = await terminal.run("target", "create", "10.1.2.3", "--network", "site")
         listed = await terminal.run("target", "list", "--network", "site", "--json")
         key = await terminal.run(
-            "key", "create", "edge", "-w", str(caller.workspace_id), "--network", "site", "--json"
+            "admin", "key", "create", "edge", "-w", str(caller.workspace_id), "--network", "site", "--json"
         )
         moved = await terminal.run("target", "move", "@last", "--no-network")
-        refused = await terminal.run("network", "delete", "site")
+        refused = await terminal.run("target", "network", "delete", "site")
 
     assert [done.code for done in (created, edited, shown, added, listed, key)] == [0] * 6, key.err
     assert "10.1.0.0/17" in edited.out + edited.err

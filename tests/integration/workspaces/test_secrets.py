@@ -245,10 +245,12 @@ async def test_cli_reads_a_secret_from_a_file_and_never_prints_it(
     (tmp_path / "value").write_text(f"{VALUE}\n")
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        done = await terminal.run("secret", "set", "site", "--file", str(tmp_path / "value"), "--json")
-        listed = await terminal.run("secret", "list")
-        refused = await terminal.run("secret", "rotate")
-        removed = await terminal.run("secret", "delete", "site")
+        done = await terminal.run(
+            "config", "secret", "set", "site", "--file", str(tmp_path / "value"), "--json"
+        )
+        listed = await terminal.run("config", "secret", "list")
+        refused = await terminal.run("config", "secret", "rotate")
+        removed = await terminal.run("config", "secret", "delete", "site")
 
     assert (done.code, listed.code, removed.code) == (0, 0, 0), done.err
     assert refused.code != 0

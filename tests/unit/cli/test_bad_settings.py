@@ -65,7 +65,7 @@ def refusal(command: str, env: dict[str, str], folder: Path) -> str:
     ],
 )
 def test_bad_value_is_named_with_a_remedy(name: str, value: str, remedy: str, tmp_path: Path) -> None:
-    message = refusal("api", COMPLETE | {f"RUNLANE_{name}": value}, tmp_path)
+    message = refusal("admin serve api", COMPLETE | {f"RUNLANE_{name}": value}, tmp_path)
 
     assert f"RUNLANE_{name}" in message
     assert remedy in message
@@ -74,20 +74,22 @@ def test_bad_value_is_named_with_a_remedy(name: str, value: str, remedy: str, tm
 @pytest.mark.parametrize(
     ("command", "name"),
     [
-        ("gateway", "KEY_PEPPER"),
-        ("lanes", "REDIS_URL"),
-        ("worker core", "TEMPORAL_ADDRESS"),
-        ("worker results", "S3_ENDPOINT"),
+        ("admin serve gateway", "KEY_PEPPER"),
+        ("admin serve lanes", "REDIS_URL"),
+        ("admin serve core", "TEMPORAL_ADDRESS"),
+        ("admin serve results", "S3_ENDPOINT"),
         ("worker queue", "DATABASE_SYSTEM_URL"),
         ("worker scan", "API_URL"),
-        ("migrate", "DATABASE_URL"),
+        ("admin migrate", "DATABASE_URL"),
     ],
 )
 def test_missing_setting_is_named(command: str, name: str, tmp_path: Path) -> None:
     assert f"RUNLANE_{name} is not set" in refusal(command, {}, tmp_path)
 
 
-@pytest.mark.parametrize("command", ["up", "doctor", "migrate", "sweep list", "workspace list"])
+@pytest.mark.parametrize(
+    "command", ["up", "doctor", "admin migrate", "admin sweep list", "admin workspace list"]
+)
 def test_all_bad_values_are_reported_together(command: str, tmp_path: Path) -> None:
     message = refusal(command, {"RUNLANE_API_PORT": "0", "RUNLANE_WORK_SLOTS": "all"}, tmp_path)
 
@@ -96,7 +98,9 @@ def test_all_bad_values_are_reported_together(command: str, tmp_path: Path) -> N
 
 
 def test_one_bucket_for_several_purposes_needs_a_prefix(tmp_path: Path) -> None:
-    assert "Set RUNLANE_S3_PREFIX" in refusal("api", {"RUNLANE_S3_AUDIT_BUCKET": "screenshots"}, tmp_path)
+    assert "Set RUNLANE_S3_PREFIX" in refusal(
+        "admin serve api", {"RUNLANE_S3_AUDIT_BUCKET": "screenshots"}, tmp_path
+    )
     assert (
         Settings.model_validate({"s3_audit_bucket": "screenshots", "s3_prefix": "a/"}).storage.prefix == "a"
     )
@@ -110,7 +114,7 @@ def test_unusable_state_directory_is_named(tmp_path: Path) -> None:
 
 def test_migrate_names_an_unreachable_database(tmp_path: Path) -> None:
     result = run_cli(
-        "migrate", cwd=tmp_path, env={"RUNLANE_DATABASE_URL": f"postgres://a:{SECRET}@127.0.0.1:1/x"}
+        "admin", "migrate", cwd=tmp_path, env={"RUNLANE_DATABASE_URL": f"postgres://a:{SECRET}@127.0.0.1:1/x"}
     )
 
     assert result.code == ExitCode.UNREACHABLE

@@ -3,6 +3,7 @@
 import shlex
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,15 @@ from typer.main import get_command
 
 from runlane.cli import app
 from runlane.cli.aliases import normalize
-from runlane.cli.client import ClientProfile, Json, get_field, load_profile, read_profile, write_profile
+from runlane.cli.client import (
+    _RESOURCES,
+    ClientProfile,
+    Json,
+    get_field,
+    load_profile,
+    read_profile,
+    write_profile,
+)
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
 from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
@@ -33,51 +42,41 @@ HEAVY = (
 )
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "up", "down", "doctor", "demo", "migrate", "api", "gateway", "lanes", "docs",
-        "worker core", "worker results", "worker queue", "worker scan",
-        "worker list", "worker revoke", "worker rotate",
-        "worker invite", "worker show", "worker drain", "worker undrain", "worker delete",
-        "network create", "network list", "network show", "network update", "network delete", "target move",
-        "run start", "run watch", "run show", "run list", "run cancel", "run resume",
-        "run pause", "run priority", "run rerun", "step cancel", "step priority",
-        "job cancel", "job priority", "job rerun", "operation list", "operation show", "operation abort",
-        "pause list", "pause create", "pause delete",
-        "notification list", "notification count", "notification read", "notification unread",
-        "notification mute", "notification mutes", "notification unmute", "notification tail",
-        "notification rule list", "notification rule set", "notification rule delete", "event tail",
-        "stats", "summary", "lane rebuild", "exclusion list", "exclusion create", "exclusion delete",
-        "blackout list", "blackout once", "blackout weekly", "blackout delete",
-        "job list", "job show", "job explain", "job backlog",
-        "target create", "target import", "target tag", "target list", "target show",
-        "asset list", "service list", "url list", "screenshot list", "screenshot download", "finding list",
-        "key create", "key list", "key rotate", "key revoke", "workspace create",
-        "definition save", "definition list", "definition show", "definition versions", "definition delete",
-        "group create", "group list", "group show", "group targets", "group update", "group delete",
-        "group add", "group remove",
-        "project create", "project list", "project show", "project update", "project assets",
-        "project delete",
-        "config-profile save", "config-profile list", "config-profile delete",
-        "rate list", "rate set", "rate delete",
-        "integration create", "integration list", "integration show", "integration update",
-        "integration delete",
-        "integration enable", "integration disable", "integration rotate", "integration test",
-        "integration deliveries", "integration delivery", "integration replay", "integration redeliver",
-        "secret set", "secret list", "secret delete", "secret rotate",
-        "schedule create", "schedule list", "schedule show", "schedule pause", "schedule resume",
-        "schedule delete", "schedule history", "schedule update", "schedule run",
-        "sweep list", "sweep run",
-        "work list", "work show", "work enqueue", "work retry", "work cancel", "work counts", "work kinds",
-        "work dead-letters", "work wait",
-    ],
-)  # fmt: skip
-def test_command_has_help(command: str, tmp_path: Path) -> None:
-    result = run_cli(*command.split(), "--help", cwd=tmp_path)
+def command_paths(command: object, *path: str) -> Iterator[tuple[str, ...]]:
+    yield path
+    if isinstance(command, TyperGroup):
+        for name, subcommand in command.commands.items():
+            yield from command_paths(subcommand, *path, name)
 
-    assert result.code == 0, result.err
-    assert f" {command} [OPTIONS]" in result.out
+
+def test_every_command_has_help(tmp_path: Path) -> None:
+    for path in command_paths(CLI):
+        result = run_cli(*path, "--help", cwd=tmp_path)
+
+        assert result.code == 0, result.err
+        assert f"{' '.join(path)} [OPTIONS]" in " ".join(result.out.split())
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("exclusion list", "`runlane policy exclusion`"),
+        ("ports", "`runlane asset service`"),
+        ("admin api", "`runlane admin serve api`"),
+        ("import nmap.xml", "`runlane target import` or `runlane run import`"),
+    ],
+)
+def test_command_in_a_deeper_group_is_suggested(typed: str, meant: str, tmp_path: Path) -> None:
+    result = run_cli(*typed.split(), cwd=tmp_path)
+
+    assert result.code == ExitCode.USAGE
+    assert f"Did you mean {meant}?" in result.err
+
+
+def test_not_found_remedies_are_commands() -> None:
+    remedies = {tuple(filter(str.islower, command.split())) for _, command in _RESOURCES.values()}
+
+    assert remedies <= set(command_paths(CLI))
 
 
 def test_help_imports_no_heavy_modules(tmp_path: Path) -> None:
@@ -120,7 +119,7 @@ def test_unreachable_api_exits_with_6(tmp_path: Path) -> None:
 
 
 def test_workspace_create_requires_a_database(tmp_path: Path) -> None:
-    result = run_cli("workspace", "create", "x", cwd=tmp_path)
+    result = run_cli("admin", "workspace", "create", "x", cwd=tmp_path)
 
     assert result.code == ExitCode.UNREACHABLE
     assert "No database is configured" in result.err
@@ -184,7 +183,10 @@ def test_malformed_option_is_a_usage_error(text: str) -> None:
 def test_generated_documents_are_up_to_date() -> None:
     root = ROOT
     result = subprocess.run(
-        [sys.executable, "-m", "runlane.cli", "docs", "--check"], capture_output=True, text=True, cwd=root
+        [sys.executable, "-m", "runlane.cli", "admin", "docs", "--check"],
+        capture_output=True,
+        text=True,
+        cwd=root,
     )
 
     assert result.returncode == 0, result.stderr
@@ -195,6 +197,7 @@ def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> No
 
     assert isinstance(CLI, TyperGroup)
     assert sorted(name for names in SECTIONS.values() for name in names) == sorted(CLI.commands)
+    assert len(CLI.commands) <= 22, "Add the command to an existing group."
     assert all(f"{title}:\n  {names[0]} " in page for title, names in SECTIONS.items())
 
 
@@ -231,8 +234,16 @@ def test_malformed_response_names_the_field(response: Json) -> None:
         ("run status", "run show"),
         ("job logs", "job tail"),
         ("retest 12345678", "finding retest 12345678"),
-        ("help users add", "member invite --help"),
-        *((same, same) for same in ("group add a b", "group remove a b", "lanes", "run list --status")),
+        ("help admin users add", "admin member invite --help"),
+        *(
+            (same, same)
+            for same in (
+                "target group add a b",
+                "target group remove a b",
+                "admin serve lanes",
+                "run list --status",
+            )
+        ),
     ],
 )
 def test_obvious_forms_are_accepted(typed: str, meant: str) -> None:

@@ -1,4 +1,4 @@
-"""`runlane tool verify`, with stand-ins. `tests/e2e/test_real_programs.py` runs the real nmap and httpx."""
+"""`runlane worker verify`, with stand-ins. `tests/e2e/test_real_programs.py` runs the real nmap and httpx."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ TOOLS = ("httpx", "katana", "naabu", "nuclei", "subfinder")
 
 def verify(base: str, folders: list[Path], *programs: str) -> tuple[int, dict[str, str]]:
     env = {"PATH": ":".join(map(str, folders))}
-    result = run_cli("tool", "verify", "--json", "--base", base, *programs, cwd=folders[0], env=env)
+    result = run_cli("worker", "verify", "--json", "--base", base, *programs, cwd=folders[0], env=env)
     return result.code, {each["tool"]: each["verdict"] for each in json.loads(result.out)["items"]}
 
 

@@ -24,11 +24,11 @@ from tests.support.paths import ROOT
 
 OUR_IMAGE = ("runlane:", "runlane-scanner:", "runlane-tasks:")
 DEFAULT_COMMANDS = {
-    "api",
-    "gateway",
-    "lanes",
-    "worker core",
-    "worker results",
+    "admin serve api",
+    "admin serve gateway",
+    "admin serve lanes",
+    "admin serve core",
+    "admin serve results",
     "worker queue",
     "worker scan",
 }

@@ -30,6 +30,10 @@ FILE_PATH = re.compile(r"(?:[\w.-]+/)+[\w.-]*")
 SETTING = re.compile(r"RUNLANE_[A-Z0-9_]+")
 ENDPOINT = re.compile(r"`((?:GET|POST|PUT|PATCH|DELETE) /v1/[\w/{}-]+)")
 PATH_PARAMETER = re.compile(r"\{\w+\}")
+COMMAND_MENTION = re.compile(r"runlane(?<![\w.-]runlane) ((?:[a-z][a-z-]* ?)+)")
+NOT_COMMANDS = re.compile(r'b"runlane|from runlane|(?:COPY |skuid != |chown=|install )runlane')
+"""Key derivation labels, imports, and the names of a folder, a user and a Helm release."""
+STRING_CONTINUATION = re.compile(r'"\n +f?"')
 
 CLI = get_command(app)
 SOURCE_DIRECTORIES = {path.name for path in ROOT.iterdir() if path.is_dir()} - {".runlane", ".venv", ".tools"}
@@ -103,6 +107,48 @@ def test_mentioned_cli_commands_exist(page: Path) -> None:
 
         assert remaining in (["--help"], ["--version"]) or not isinstance(command, TyperGroup), arguments
         assert {word.partition("=")[0] for word in remaining if word.startswith("--")} <= known, arguments
+
+
+def shipped_texts() -> Iterator[tuple[Path, str]]:
+    """Yield the product's sources, templates, deployment files, examples and pages."""
+    folders = (
+        "runlane",
+        "api",
+        "lanes",
+        "activities",
+        "workflows",
+        "migrations",
+        "sdk",
+        "deploy",
+        "examples",
+    )
+    suffixes = {".py", ".html", ".js", ".sql", ".sh", ".yml", ".yaml", ".tpl", ".service", ".env", ".md"}
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
+    for path in (
+        *files,
+        *PAGES,
+        *(ROOT / name for name in ("Dockerfile", "docker-compose.yml", ".env.example")),
+    ):
+        if ".venv" not in path.parts:
+            yield path, NOT_COMMANDS.sub("", STRING_CONTINUATION.sub("", path.read_text()))
+
+
+def test_commands_in_messages_and_deployment_files_exist() -> None:
+    mentions = [(path, words) for path, text in shipped_texts() for words in COMMAND_MENTION.findall(text)]
+    chart = ROOT / "deploy/helm/values.yaml"
+    mentions += [
+        (chart, words.replace(",", "")) for words in re.findall(r"args: \[(.+)\]", chart.read_text())
+    ]
+    unknown = []
+    for path, words in mentions:
+        command, remaining = CLI, words.split()
+        while remaining and isinstance(command, TyperGroup) and remaining[0] in command.commands:
+            command = command.commands[remaining.pop(0)]
+        if remaining and isinstance(command, TyperGroup):
+            unknown.append(f"{path.relative_to(ROOT)}: runlane {words}")
+
+    assert len(mentions) > 300
+    assert not unknown, "\n".join(unknown)
 
 
 @each_page
