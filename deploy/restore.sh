@@ -10,6 +10,13 @@ folder=$(absolute "$1")
 (cd "$folder" && sha256sum --check --quiet SHA256SUMS) || fail "$folder is not a complete, intact backup."
 require_docker
 
+# Runlane would refuse this database too, but only after it has replaced the current one.
+image=$(sed -n 's/^ *image: \(postgres:\)/\1/p' docker-compose.yml | uniq)
+if revision=$(docker run --rm --interactive --network none --entrypoint sh "$image" \
+    -c 'pg_restore --data-only --table alembic_version --file -; cat >/dev/null' <"$folder/runlane.dump" | grep -E '^[01][0-9]{3}_'); then
+    fail "$folder is from a development build before Runlane 0.1.0 (revision $revision). Nothing was changed. Restore it with the build that made it."
+fi
+
 projects=$(
     docker compose config 2>/dev/null | sed -n 's/^name: //p' || true
     project_name --env-file <(tar -xzOf "$folder/config.tar.gz" .env)

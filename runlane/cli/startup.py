@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Collection
 from contextlib import suppress
 from typing import Final
 
-from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.core.errors import Unavailable
 from runlane.core.proxies import find_proxy
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, variable
@@ -103,7 +103,7 @@ async def require_database(settings: Settings, name: str) -> None:
 
     Raises:
         Invalid: The URL is not set, or the server rejected it.
-        CommandError: The server is unreachable.
+        CommandError: The server is unreachable, or the database is from before the baseline migration.
     """
     from runlane.db.errors import DRIVER_ERRORS
 
@@ -116,6 +116,8 @@ async def require_database(settings: Settings, name: str) -> None:
             "Check its host and port, and that PostgreSQL is running."
         )
         raise CommandError(message, ExitCode.UNREACHABLE) from error
+    except Unavailable as error:
+        raise CommandError(error.detail, ExitCode.REFUSED, cause=Cause(error.code)) from error
     if problem:
         raise invalid_settings([f"{variable(name)} is not usable. {problem}"])
 
@@ -133,7 +135,10 @@ async def _check_database(settings: Settings, name: str) -> str | None:
 
     with suppress(*DRIVER_ERRORS):
         if getattr(settings, name):
-            return await _find_database_problem(settings, name)
+            try:
+                return await _find_database_problem(settings, name)
+            except Unavailable as error:
+                return error.detail
         async with open_connection(settings.session_database_url) as conn:
             return DIRECT_URL_REQUIRED if await is_behind_pooler(conn) else None
     return None
@@ -143,11 +148,14 @@ async def _find_database_problem(settings: Settings, name: str) -> str | None:
     import asyncpg
 
     from runlane.db.connection import open_connection
+    from runlane.db.migrate import get_revision
     from runlane.maintenance.db_health import MINIMUM_POSTGRES, describe_role
 
     try:
         async with open_connection(getattr(settings, name)) as conn:
             role = await describe_role(conn)
+            with suppress(asyncpg.InsufficientPrivilegeError):  # Not every role may read the revision.
+                await get_revision(conn)
     except ssl.SSLCertVerificationError as error:
         return f"The server's certificate is not trusted ({error.verify_message}). {_CA_REMEDY}"
     except (OSError, ValueError, asyncpg.PostgresError) as error:

@@ -12,10 +12,19 @@ import asyncpg
 import httpx2
 import pytest
 import pytest_asyncio
-from alembic import command
 from alembic.script import ScriptDirectory
 
-from runlane.db.migrate import SCHEMA_BEHIND_CODE, _config, head, revisions, upgrade, wait_for_schema
+from runlane.core.errors import Unavailable
+from runlane.db.connection import Pool
+from runlane.db.migrate import (
+    SCHEMA_BEHIND_CODE,
+    _config,
+    head,
+    require_current,
+    revisions,
+    upgrade,
+    wait_for_schema,
+)
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.databases import Database
@@ -25,20 +34,15 @@ from tests.support.tcp import serve_proxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-OLDER = "0007_events"
-
 
 @pytest_asyncio.fixture
 async def old_database(stack: Stack) -> AsyncIterator[Database]:
-    """A database at an older revision."""
+    """A database that lacks the baseline migration."""
     assert stack.database_admin is not None
     name = f"t_{uuid4().hex[:12]}"
     await _administer(stack.database_admin, f"CREATE DATABASE {name} OWNER runlane")
     urls = (stack.urls.database_owner, stack.urls.database_api, stack.urls.database_system)
     created = Database(*(urlsplit(url)._replace(path=f"/{name}").geturl() for url in urls))
-    await asyncio.to_thread(command.upgrade, _config(created.owner), OLDER)
-    # the grants come with the last migration; a real older schema has them
-    await _administer(created.owner, "GRANT SELECT ON alembic_version TO runlane_system")
     yield created
     await _administer(stack.database_admin, f"DROP DATABASE {name} WITH (FORCE)")
 
@@ -132,6 +136,15 @@ async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Da
     stop.set()
 
     assert await waiting is False
+
+
+async def test_previous_release_is_behind(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    chain = ("next", *revisions())
+    monkeypatch.setattr("runlane.db.migrate.revisions", lambda: chain)
+
+    async with pool.acquire() as conn:
+        with pytest.raises(Unavailable, match=f"is {chain[1]}, but next is required"):
+            await require_current(conn)
 
 
 async def test_newer_schema_is_accepted(database: Database) -> None:

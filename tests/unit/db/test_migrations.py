@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 MIGRATIONS: Final = ROOT / "migrations"
 FILES: Final = sorted((MIGRATIONS / "versions").glob("*.py"))
 RELEASED: Final = [line.split("  ") for line in (MIGRATIONS / "released.txt").read_text().splitlines()]
-"""The digest and file name of each released migration. The list is append-only."""
+"""The digest and relative path of each released file. The list is append-only."""
 
 
 def extract_sql(source: str) -> str:
@@ -35,14 +35,14 @@ def extract_sql(source: str) -> str:
 
 
 def test_released_migrations_are_unchanged() -> None:
-    paths = [MIGRATIONS / "versions" / file for _, file in RELEASED]
+    digests = [[hashlib.sha256((MIGRATIONS / file).read_bytes()).hexdigest(), file] for _, file in RELEASED]
 
-    assert [[hashlib.sha256(path.read_bytes()).hexdigest(), path.name] for path in paths] == RELEASED
+    assert digests == RELEASED
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_post_release_migrations_are_additive(path: Path) -> None:
-    released = {file for _, file in RELEASED}
+    released = {Path(file).name for _, file in RELEASED}
     if not released or path.name in released:
         return
 

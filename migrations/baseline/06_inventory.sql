@@ -1,0 +1,234 @@
+-- The current inventory, and what each run observed.
+-- Inventory rows outlive the run that discovered them: deleting the run sets their `run_id` to NULL. Observations
+-- are deleted with their run.
+-- Source: job registry specification, "What is recorded".
+
+CREATE TABLE assets (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  target_id uuid NOT NULL,
+  run_id uuid,
+  value text NOT NULL CHECK (length(value) BETWEEN 1 AND 253),
+  enabled boolean NOT NULL DEFAULT true,
+  records jsonb NOT NULL DEFAULT '{}',
+  addresses inet[] NOT NULL DEFAULT '{}',
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  gone_at timestamptz,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  stale_at timestamptz,
+  network_id uuid,
+  deleted_at timestamptz,
+  path text COLLATE "C"
+    GENERATED ALWAYS AS (CASE WHEN deleted_at IS NULL THEN runlane_path(network_id, value) END) STORED,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, path),
+  CHECK (first_seen <= last_seen),
+  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
+    ON DELETE SET NULL (network_id)
+);
+COMMENT ON COLUMN assets.run_id IS 'The run that discovered it.';
+COMMENT ON COLUMN assets.missed IS 'Consecutive complete scans that covered but did not find it.';
+CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
+CREATE INDEX assets_target ON assets (target_id);
+
+CREATE TABLE project_assets (
+  workspace_id uuid NOT NULL,
+  project_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (project_id, asset_id),
+  FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX project_assets_by_asset ON project_assets (workspace_id, asset_id);
+
+CREATE TABLE ports (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  asset_id uuid NOT NULL,
+  run_id uuid,
+  address inet NOT NULL,
+  port integer NOT NULL CHECK (port BETWEEN 1 AND 65535),
+  protocol text NOT NULL CHECK (protocol IN ('tcp', 'udp')),
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  closed_at timestamptz,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, asset_id, address, port, protocol),
+  CHECK (first_seen <= last_seen),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id)
+);
+
+CREATE TABLE asset_services (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  asset_id uuid NOT NULL,
+  run_id uuid,
+  port integer NOT NULL CHECK (port BETWEEN 1 AND 65535),
+  protocol text NOT NULL CHECK (protocol IN ('tcp', 'udp')),
+  address inet,
+  banner text,
+  is_tls boolean,
+  scheme text CHECK (scheme IN ('http', 'https')),
+  url text,
+  status integer,
+  title text,
+  server text,
+  tls jsonb,
+  web_seen_at timestamptz,
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  closed_at timestamptz,
+  service text,
+  product text,
+  version text,
+  cpe text[] NOT NULL DEFAULT '{}',
+  stale_at timestamptz,
+  -- The tool that identified the product.
+  identified_by text,
+  -- Under row-level security, a condition on a JSON field cannot use an expression index.
+  tls_not_after text GENERATED ALWAYS AS (tls ->> 'not_after') STORED,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, asset_id, port, protocol),
+  CHECK (first_seen <= last_seen),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id)
+);
+COMMENT ON COLUMN asset_services.web_seen_at IS 'Last HTTP response; NULL if there never was one.';
+CREATE INDEX asset_services_by_expiry ON asset_services (workspace_id, tls_not_after, id)
+  WHERE tls_not_after IS NOT NULL;
+
+CREATE TABLE urls (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  asset_id uuid NOT NULL,
+  service_id uuid,
+  run_id uuid,
+  url text NOT NULL,
+  url_sha256 bytea NOT NULL CHECK (length(url_sha256) = 32),
+  status integer,
+  content_type text,
+  source text,
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  gone_at timestamptz,
+  stale_at timestamptz,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, asset_id, url_sha256),
+  CHECK (first_seen <= last_seen),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id)
+    ON DELETE SET NULL (service_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id)
+);
+-- Deleting an asset checks this foreign key per row.
+CREATE INDEX urls_service ON urls (service_id);
+
+CREATE TABLE technologies (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  service_id uuid NOT NULL,
+  name text NOT NULL CHECK (length(name) BETWEEN 1 AND 200),
+  version text,
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  tool_id text,
+  missed integer NOT NULL DEFAULT 0,
+  gone_at timestamptz,
+  UNIQUE (workspace_id, service_id, name),
+  CHECK (first_seen <= last_seen),
+  FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
+);
+
+CREATE TABLE run_observations (
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  entry_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  kind text NOT NULL CHECK (kind IN ('asset', 'service', 'finding')),
+  is_present boolean NOT NULL,
+  attributes jsonb NOT NULL DEFAULT '{}',
+  observed_at timestamptz NOT NULL,
+  -- Under row-level security, a condition on a JSON field cannot use an expression index.
+  severity text GENERATED ALWAYS AS (attributes ->> 'severity') STORED,
+  PRIMARY KEY (run_id, entry_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE run_observations IS 'An asset, service or finding that a run saw, or was the first to miss.';
+CREATE INDEX run_observations_entry ON run_observations (entry_id, observed_at);
+CREATE INDEX run_observations_severity ON run_observations (workspace_id, run_id, severity, observed_at)
+  WHERE severity IS NOT NULL;
+
+CREATE TABLE port_observations (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  job_id uuid NOT NULL,
+  ports integer[] NOT NULL,
+  is_complete boolean NOT NULL,
+  observed_at timestamptz NOT NULL,
+  UNIQUE (run_id, asset_id, job_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+
+CREATE TABLE http_responses (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  service_id uuid NOT NULL,
+  job_id uuid NOT NULL,
+  url text NOT NULL,
+  status integer,
+  response jsonb NOT NULL,
+  observed_at timestamptz NOT NULL,
+  UNIQUE (run_id, service_id, job_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX http_responses_service ON http_responses (service_id, observed_at);
+
+CREATE TABLE url_observations (
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  url_id uuid NOT NULL,
+  job_id uuid NOT NULL,
+  status integer,
+  depth integer,
+  source text,
+  observed_at timestamptz NOT NULL,
+  PRIMARY KEY (run_id, url_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, url_id) REFERENCES urls (workspace_id, id) ON DELETE CASCADE
+);
+-- Deleting an asset checks this foreign key per row.
+CREATE INDEX url_observations_url ON url_observations (url_id);
+
+CREATE TABLE screenshots (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  service_id uuid NOT NULL,
+  job_id uuid NOT NULL,
+  url text NOT NULL,
+  object_key text NOT NULL UNIQUE,
+  size_bytes integer NOT NULL,
+  sha256 bytea NOT NULL CHECK (length(sha256) = 32),
+  width integer NOT NULL,
+  height integer NOT NULL,
+  observed_at timestamptz NOT NULL,
+  UNIQUE (run_id, service_id, job_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX screenshots_list ON screenshots (workspace_id, id);

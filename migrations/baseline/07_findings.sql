@@ -1,0 +1,193 @@
+-- Findings, their timeline and their counts. An exposure is a finding with a `verdict`.
+
+CREATE TABLE vulnerabilities (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  asset_id uuid NOT NULL,
+  service_id uuid,
+  run_id uuid,
+  tool_id text,
+  check_id text NOT NULL,
+  name text NOT NULL,
+  severity text NOT NULL CHECK (severity IN ('info', 'low', 'medium', 'high', 'critical')),
+  url text,
+  fingerprint bytea NOT NULL CHECK (length(fingerprint) = 32),
+  description text,
+  evidence text,
+  remediation text,
+  reference_urls text[] NOT NULL DEFAULT '{}',
+  cwe text[] NOT NULL DEFAULT '{}',
+  status text NOT NULL DEFAULT 'open'
+    CHECK (status IN ('open', 'confirmed', 'resolved', 'accepted', 'false_positive')),
+  triage jsonb CHECK (jsonb_typeof(triage) = 'object'),
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  resolved_at timestamptz,
+  port integer CHECK (port BETWEEN 1 AND 65535),
+  protocol text CHECK (protocol IN ('tcp', 'udp')),
+  discriminator text,
+  matched_at text,
+  reproduction text,
+  matches jsonb NOT NULL DEFAULT '[]',
+  cve text[] NOT NULL DEFAULT '{}',
+  cvss_score double precision CHECK (cvss_score BETWEEN 0 AND 10),
+  cvss_vector text,
+  epss_score double precision CHECK (epss_score BETWEEN 0 AND 1),
+  cpe text[] NOT NULL DEFAULT '{}',
+  tags text[] NOT NULL DEFAULT '{}',
+  profile_key bytea,
+  stale_at timestamptz,
+  severity_rank integer NOT NULL GENERATED ALWAYS AS (
+    array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))) STORED,
+  verdict text CHECK (verdict IN ('confirmed', 'affected', 'possible', 'disputed', 'fixed')),
+  is_exploited boolean NOT NULL DEFAULT false,
+  upgrade text,
+  product text,
+  version text,
+  fixed_in text,
+  sources jsonb NOT NULL DEFAULT '[]',
+  assignee_id uuid,
+  due_on date,
+  accepted_until date,
+  severity_override text
+    CHECK (severity_override IN ('info', 'low', 'medium', 'high', 'critical')),
+  effective_severity text NOT NULL
+    GENERATED ALWAYS AS (coalesce(severity_override, severity)) STORED,
+  group_key text NOT NULL GENERATED ALWAYS AS (left(coalesce(upgrade, check_id), 250)) STORED,
+  observed_id uuid
+    GENERATED ALWAYS AS (CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id END) STORED,
+  risk integer NOT NULL GENERATED ALWAYS AS (
+    (status IN ('open', 'confirmed'))::int * 10000000 + (verdict IS DISTINCT FROM 'possible')::int * 2000000
+    + is_exploited::int * 1000000
+    + array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity)) * 100000
+    + (coalesce(epss_score, 0) * 10000)::int) STORED,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, fingerprint),
+  CHECK (first_seen <= last_seen),
+  CHECK ((status = 'resolved') = (resolved_at IS NOT NULL)),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id)
+    ON DELETE SET NULL (service_id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id),
+  FOREIGN KEY (workspace_id, assignee_id) REFERENCES members (workspace_id, id)
+    ON DELETE SET NULL (assignee_id)
+);
+COMMENT ON COLUMN vulnerabilities.triage IS 'Manual triage (by, reason, at); NULL if scans set the status.';
+COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 of the asset, check and location (port, URL).';
+CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
+CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
+CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
+CREATE INDEX vulnerabilities_by_group ON vulnerabilities (group_key, workspace_id, risk, id);
+CREATE INDEX vulnerabilities_observed ON vulnerabilities (observed_id);
+CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
+CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);
+CREATE INDEX vulnerabilities_assigned ON vulnerabilities (assignee_id, risk, id) WHERE assignee_id IS NOT NULL;
+CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id) WHERE due_on IS NOT NULL;
+CREATE INDEX vulnerabilities_accepted ON vulnerabilities (accepted_until) WHERE accepted_until IS NOT NULL;
+
+CREATE TABLE finding_activity (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  finding_id uuid NOT NULL,
+  actor text,
+  changes jsonb NOT NULL,
+  comment text,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  FOREIGN KEY (workspace_id, finding_id) REFERENCES vulnerabilities (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX finding_activity_finding ON finding_activity (finding_id, id);
+
+-- Manual changes set `triage` and write their own entries.
+CREATE FUNCTION runlane_record_finding_status() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO finding_activity (workspace_id, finding_id, changes, comment)
+  VALUES (NEW.workspace_id, NEW.id, jsonb_build_object('status', NEW.status),
+          CASE WHEN NEW.status = 'resolved' THEN 'No longer detected.'
+               WHEN OLD.status = 'resolved' THEN 'Detected again.'
+               ELSE 'The risk was accepted until ' || OLD.accepted_until || '.' END);
+  RETURN NULL;
+END $$;
+CREATE TRIGGER record_status AFTER UPDATE OF status ON vulnerabilities FOR EACH ROW
+  WHEN (NEW.status <> OLD.status AND NEW.triage IS NULL) EXECUTE FUNCTION runlane_record_finding_status();
+
+CREATE TABLE finding_counts (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  group_key text NOT NULL,
+  risk integer NOT NULL,
+  status text NOT NULL,
+  severity_rank integer NOT NULL,
+  is_exploited boolean NOT NULL,
+  verdict text,
+  assignee_id uuid,
+  due_on date,
+  findings integer NOT NULL
+);
+CREATE INDEX finding_counts_group ON finding_counts (workspace_id, group_key, risk);
+
+-- A statement replaces the counts that it changes. It skips those that another transaction is replacing and adds a
+-- row instead, so writers never wait for each other. The next writer combines the rows.
+-- Sequential scans are off because a cached plan outlives the time when the table was small.
+CREATE FUNCTION runlane_count_findings_on_insert() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  WITH delta AS (
+    SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(n) AS findings FROM (SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, 1 AS n FROM new_rows) changed GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(n) <> 0
+  ), replaced AS (
+    DELETE FROM finding_counts WHERE ctid = ANY (ARRAY(
+      SELECT c.ctid FROM delta d CROSS JOIN LATERAL (
+        SELECT ctid FROM finding_counts
+        WHERE workspace_id = d.workspace_id AND group_key = d.group_key AND risk = d.risk
+        FOR UPDATE SKIP LOCKED) c))
+    RETURNING workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings
+  )
+  INSERT INTO finding_counts (workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings)
+  SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(findings) FROM (TABLE delta UNION ALL TABLE replaced) parts
+  GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(findings) <> 0;
+  RETURN NULL;
+
+END $$ SET enable_seqscan = off SET jit = off;
+CREATE TRIGGER count_on_insert AFTER insert ON vulnerabilities REFERENCING new TABLE AS new_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_count_findings_on_insert();
+
+CREATE FUNCTION runlane_count_findings_on_update() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  WITH delta AS (
+    SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(n) AS findings FROM (SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, -1 AS n FROM old_rows UNION ALL SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, 1 AS n FROM new_rows) changed GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(n) <> 0
+  ), replaced AS (
+    DELETE FROM finding_counts WHERE ctid = ANY (ARRAY(
+      SELECT c.ctid FROM delta d CROSS JOIN LATERAL (
+        SELECT ctid FROM finding_counts
+        WHERE workspace_id = d.workspace_id AND group_key = d.group_key AND risk = d.risk
+        FOR UPDATE SKIP LOCKED) c))
+    RETURNING workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings
+  )
+  INSERT INTO finding_counts (workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings)
+  SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(findings) FROM (TABLE delta UNION ALL TABLE replaced) parts
+  GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(findings) <> 0;
+  RETURN NULL;
+
+END $$ SET enable_seqscan = off SET jit = off;
+CREATE TRIGGER count_on_update AFTER update ON vulnerabilities REFERENCING old TABLE AS old_rows new TABLE AS new_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_count_findings_on_update();
+
+CREATE FUNCTION runlane_count_findings_on_delete() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  WITH delta AS (
+    SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(n) AS findings FROM (SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, -1 AS n FROM old_rows) changed GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(n) <> 0
+  ), replaced AS (
+    DELETE FROM finding_counts WHERE ctid = ANY (ARRAY(
+      SELECT c.ctid FROM delta d CROSS JOIN LATERAL (
+        SELECT ctid FROM finding_counts
+        WHERE workspace_id = d.workspace_id AND group_key = d.group_key AND risk = d.risk
+        FOR UPDATE SKIP LOCKED) c))
+    RETURNING workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings
+  )
+  INSERT INTO finding_counts (workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, findings)
+  SELECT workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on, sum(findings) FROM (TABLE delta UNION ALL TABLE replaced) parts
+  GROUP BY workspace_id, group_key, risk, status, severity_rank, is_exploited, verdict, assignee_id, due_on HAVING sum(findings) <> 0;
+  RETURN NULL;
+EXCEPTION WHEN foreign_key_violation THEN RETURN NULL;  -- The workspace itself was deleted.
+END $$ SET enable_seqscan = off SET jit = off;
+CREATE TRIGGER count_on_delete AFTER delete ON vulnerabilities REFERENCING old TABLE AS old_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_count_findings_on_delete();

@@ -1,0 +1,163 @@
+-- Pauses, job limits, rate limits, exclusions and blackout windows.
+
+CREATE TABLE pauses (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  scope text NOT NULL CHECK (scope IN ('run', 'toolset', 'workspace', 'platform')),
+  workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
+  run_id uuid,
+  toolset text,
+  reason text,
+  created_by text,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  resumed_at timestamptz,
+  resumed_by text,
+  CHECK ((scope = 'platform') = (workspace_id IS NULL)),
+  CHECK ((scope = 'run') = (run_id IS NOT NULL)),
+  CHECK ((scope = 'toolset') = (toolset IS NOT NULL)),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
+);
+CREATE UNIQUE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) NULLS NOT DISTINCT
+  WHERE resumed_at IS NULL;
+
+CREATE TABLE limits (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
+  toolset text,
+  max_in_progress integer CHECK (max_in_progress > 0),
+  per_minute integer CHECK (per_minute > 0),
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  UNIQUE NULLS NOT DISTINCT (workspace_id, toolset),
+  CHECK (workspace_id IS NOT NULL OR toolset IS NOT NULL),
+  CHECK (max_in_progress IS NOT NULL OR per_minute IS NOT NULL)
+);
+COMMENT ON TABLE limits IS 'A job limit for a workspace, a toolset in a workspace, or a toolset across the platform.';
+
+CREATE TABLE limit_claims (
+  limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  job_id uuid NOT NULL,
+  attempt integer NOT NULL,
+  claimed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (limit_id, job_id, attempt)
+);
+COMMENT ON TABLE limit_claims IS
+  'A claim that counts against a job limit; written and pruned under the row lock of the limit.';
+
+CREATE TABLE limit_waiters (
+  limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
+  workflow_id text NOT NULL,
+  priority smallint NOT NULL,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  nudged_at timestamptz,
+  -- The waiter's workspace. Priorities are compared only within it.
+  fairness_key uuid NOT NULL,
+  PRIMARY KEY (limit_id, workflow_id)
+);
+COMMENT ON TABLE limit_waiters IS 'A workflow waiting for capacity under a job limit, served before newcomers.';
+
+CREATE TABLE rates (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
+  network_id uuid,
+  target_id uuid,
+  per_second integer NOT NULL CHECK (per_second BETWEEN 1 AND 1000000),
+  created_by text,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  UNIQUE NULLS NOT DISTINCT (workspace_id, network_id, target_id),
+  CHECK (num_nonnulls(network_id, target_id) <= (workspace_id IS NOT NULL)::integer),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
+  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE rates IS
+  'A per-second rate limit for a target, network or workspace, or (no workspace) for every target.';
+
+CREATE TABLE rate_shares (
+  job_id uuid NOT NULL,
+  attempt integer NOT NULL,
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  target_id uuid,
+  network_id uuid,
+  per_second integer NOT NULL CHECK (per_second > 0),
+  PRIMARY KEY (job_id, attempt)
+);
+COMMENT ON TABLE rate_shares IS 'The rate granted to a job attempt, counted while the attempt is in progress.';
+CREATE INDEX rate_shares_workspace ON rate_shares (workspace_id);
+
+CREATE TABLE rate_waiters (
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  run_id uuid NOT NULL,
+  step_id text NOT NULL,
+  key uuid NOT NULL,
+  times_bypassed integer NOT NULL DEFAULT 0,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  checked_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (workspace_id, run_id, step_id, key),
+  FOREIGN KEY (workspace_id, run_id, step_id) REFERENCES run_steps (workspace_id, run_id, step_id)
+    ON DELETE CASCADE
+);
+COMMENT ON TABLE rate_waiters IS
+  'A step waiting for a share of the rate limit of the target, network or workspace in `key`.';
+COMMENT ON COLUMN rate_waiters.times_bypassed IS 'Shares granted to other steps while this one waited.';
+
+CREATE TABLE exclusions (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
+  target_id uuid,
+  network_id uuid,
+  kind text NOT NULL CHECK (kind IN ('domain', 'host', 'network', 'port')),
+  value text NOT NULL CHECK (length(value) BETWEEN 1 AND 253),
+  reason text,
+  created_by text,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  UNIQUE NULLS NOT DISTINCT (workspace_id, target_id, network_id, kind, value),
+  CHECK (num_nonnulls(target_id, network_id) <= (workspace_id IS NOT NULL)::integer),
+  CHECK (kind <> 'network' OR pg_input_is_valid(value, 'cidr')),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
+  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE exclusions IS 'A rule against scanning, for the platform, a workspace, a target or a network.';
+
+CREATE FUNCTION runlane_effective_address(place inet) RETURNS inet LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN CASE
+  WHEN family(place) = 4 OR masklen(place) < 128 THEN place
+  WHEN place << '::ffff:0:0/96' OR place << '64:ff9b::/96' THEN '0.0.0.0'::inet + (
+    get_byte(inet_send(place), 16)::bigint * 16777216 + get_byte(inet_send(place), 17) * 65536
+    + get_byte(inet_send(place), 18) * 256 + get_byte(inet_send(place), 19))
+  WHEN place << '2002::/16' THEN '0.0.0.0'::inet + (
+    get_byte(inet_send(place), 6)::bigint * 16777216 + get_byte(inet_send(place), 7) * 65536
+    + get_byte(inet_send(place), 8) * 256 + get_byte(inet_send(place), 9))
+  ELSE place END;
+COMMENT ON FUNCTION runlane_effective_address IS 'Return the IPv4 address embedded in an IPv4-mapped, NAT64 or 6to4 address.';
+
+CREATE FUNCTION runlane_is_in_network(place text, network text) RETURNS boolean LANGUAGE sql STABLE PARALLEL SAFE
+RETURN CASE WHEN pg_input_is_valid(place, 'inet')
+  THEN place::inet <<= network::inet OR runlane_effective_address(place::inet) <<= network::inet
+  ELSE false END;
+COMMENT ON FUNCTION runlane_is_in_network IS 'Check that a text is an address or network fully contained in a network.';
+
+CREATE TABLE blackout_windows (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  target_id uuid,
+  group_id uuid,
+  tag text CHECK (length(tag) BETWEEN 1 AND 64),
+  network_id uuid,
+  policy text NOT NULL DEFAULT 'finish' CHECK (policy IN ('finish', 'cancel')),
+  starts_at timestamptz,
+  ends_at timestamptz,
+  weekdays smallint[],
+  begins time,
+  ends time,
+  time_zone text,
+  reason text,
+  created_by text,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  CHECK (num_nonnulls(target_id, group_id, tag, network_id) <= 1),
+  CHECK (starts_at < ends_at),
+  CHECK (num_nonnulls(starts_at, ends_at) IN (0, 2) AND num_nonnulls(weekdays, begins, ends, time_zone) IN (0, 4)),
+  CHECK ((starts_at IS NULL) <> (weekdays IS NULL)),
+  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
+);
+COMMENT ON COLUMN blackout_windows.policy IS 'Whether running jobs finish or are requeued.';
