@@ -6,7 +6,7 @@ speed, the routes parse request bodies themselves instead of through FastAPI.
 """
 
 from base64 import b64decode
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from dataclasses import replace
 from typing import Final, TypeVar
 from uuid import UUID
@@ -205,21 +205,8 @@ async def bulk_claims(request: Request) -> Response:
     requests = [
         _to_claim_request(worker, body) for body in (await _read_body(request, BulkClaimsBody)).requests
     ]
-    results = await _unless_failed(_claim_together(get_resources(request), worker, requests)) or [None] * len(
-        requests
-    )
-    responses = [
-        _describe_claim(result) if result else await _unless_failed(_claim(request, worker, each))
-        for each, result in zip(requests, results, strict=True)
-    ]
+    responses = [await _unless_failed(_claim(request, worker, each)) for each in requests]
     return _json({"responses": responses})
-
-
-async def _claim_together(
-    resources: Resources, worker: Worker, requests: Sequence[claims.ClaimRequest]
-) -> list[claims.ClaimResult | None]:
-    async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
-        return await claims.claim_unrestricted(conn, requests)
 
 
 def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:

@@ -46,37 +46,6 @@ It must exceed the longest gap between two statements of a large merge.
 SESSION_SETTINGS: Final = {"jit": "off", "idle_in_transaction_session_timeout": f"{IDLE_IN_TRANSACTION_S}s"}
 """PostgreSQL settings of every session. Behind a pooler they come from the role; see `postgres-init.sql`."""
 
-ARRAY_TYPES: Final = {
-    "bool": (16, 1000),
-    "bytea": (17, 1001),
-    "cidr": (650, 651),
-    "date": (1082, 1182),
-    "float4": (700, 1021),
-    "float8": (701, 1022),
-    "inet": (869, 1041),
-    "int2": (21, 1005),
-    "int4": (23, 1007),
-    "int8": (20, 1016),
-    "interval": (1186, 1187),
-    "json": (114, 199),
-    "jsonb": (3802, 3807),
-    "name": (19, 1003),
-    "numeric": (1700, 1231),
-    "timestamptz": (1184, 1185),
-    "uuid": (2950, 2951),
-    "varchar": (1043, 1015),
-}
-"""The OIDs of built-in types and of their arrays, which are the same on every PostgreSQL server.
-
-asyncpg looks up any other array type once per connection, with a query that takes milliseconds to plan.
-"""
-
-# The rows that asyncpg's lookup would return. It has no public API for declaring them; the version is pinned.
-_ARRAY_DESCRIPTIONS: Final = [
-    {"oid": array_oid, "ns": "pg_catalog", "name": f"_{name}", "elemtype": oid, "elemdelim": b","}
-    | dict.fromkeys(("range_subtype", "attrtypoids", "basetype"))
-    for name, (oid, array_oid) in ARRAY_TYPES.items()
-]
 
 _BEGIN_REQUEST: Final = (
     "SELECT set_config('runlane.workspace', $1, true), set_config('lock_timeout', $2, true)"
@@ -131,16 +100,10 @@ def encode_json(value: object) -> str:
 
 
 async def register_codecs(connection: "Connection") -> None:
-    """Configure a connection to convert between JSON and Python objects.
-
-    This also registers the PostgreSQL array types that `ARRAY_TYPES` lists. Otherwise, asyncpg would look up
-    each type with a slow catalog query.
-    """
+    """Configure a connection to convert between JSON and Python objects."""
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
     await connection.set_type_codec("json", **codec)
-    # This must come last, because setting a codec discards the declared types.
-    cast("Any", connection.get_settings()).register_data_types(_ARRAY_DESCRIPTIONS)
 
 
 async def open_pool(

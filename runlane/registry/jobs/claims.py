@@ -102,7 +102,7 @@ SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_i
                WHERE {concurrency.covers_sql("d.workspace_id", "t.toolset")}) AS is_limited,
        {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
-       {rate_limits.applies_sql("d.workspace_id", "d.run_id", "s.tool_id")} AS has_rates, d.id,
+       {rate_limits.applies_sql("d.workspace_id", "d.run_id", "s.tool_id")} AS has_rates,
        (SELECT h.is_exact FROM job_histories h WHERE h.id = d.run_id) AS is_exact
 FROM dispatches d
 JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
@@ -148,7 +148,7 @@ WITH batch AS MATERIALIZED (
   FROM eligible
   WHERE jobs.id = eligible.id
   RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, jobs.category, jobs.attempt,
-            jobs.spec, jobs.target_id, jobs.priority, jobs.created_at, jobs.dispatch_id
+            jobs.spec, jobs.target_id, jobs.priority, jobs.created_at
 ), attempts AS (
   INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key)
   SELECT id, attempt, workspace_id, $1, $2, $3, $5 FROM claimed
@@ -216,57 +216,12 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     return await _finish_claim(conn, request, context, rows, shares)
 
 
-async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
-    """Handle several of one scan worker's requests for jobs at once, in three database round trips.
-
-    This fast path handles only requests whose jobs have no concurrency limit, rate limit or secrets. Any
-    other request is skipped, because it could deadlock or fail, which would roll back all the requests. Runs
-    in the caller's transaction.
-
-    Returns:
-        One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
-    """
-    first: dict[UUID, ClaimRequest] = {}
-    for request in requests:
-        first.setdefault(request.dispatch_id, request)
-    ordered = sorted(first.values(), key=lambda request: request.claim_key)  # The order of advisory locks.
-    loaded = await conn.fetchmany(_LOAD_CONTEXT, [(r.dispatch_id, r.claim_key, r.worker_id) for r in ordered])
-    contexts = {
-        context["id"]: context for context in loaded if _is_unrestricted(first[context["id"]], context)
-    }
-    chosen = [request for request in first.values() if request.dispatch_id in contexts]
-    if not chosen:
-        return [None] * len(requests)
-    arguments = [
-        (r.dispatch_id, r.worker_id, r.incarnation, min(r.slots, MAX_CLAIM_SIZE), r.claim_key, None)
-        for r in chosen
-    ]
-    rows = await conn.fetchmany(_CLAIM, arguments)
-    await outbox.insert(conn, [_build_started_event(row, chosen[0].worker_id) for row in rows])
-    results: dict[UUID, ClaimResult] = {}
-    for request in chosen:
-        own = [row for row in rows if row["dispatch_id"] == request.dispatch_id]
-        results[request.dispatch_id] = await _finish_claim(conn, request, contexts[request.dispatch_id], own)
-    return [results.pop(request.dispatch_id, None) for request in requests]
-
-
-def _is_unrestricted(request: ClaimRequest, context: Record) -> bool:
-    task_queue = context["task_queue"]
-    return (
-        context["is_open"]
-        and not any(context[name] for name in ("is_limited", "has_exclusions", "has_windows", "has_rates"))
-        and (request.task_queues is None or task_queue in request.task_queues)
-        and task_queue != names.shared_scan_queue(context["toolset"])
-        and not find_secret_names(context["config"])
-    )
-
-
 async def _finish_claim(
     conn: Connection,
     request: ClaimRequest,
     context: Record,
     rows: Sequence[Record],
-    shares: Mapping[UUID, int | None] | None = None,
+    shares: Mapping[UUID, int | None] | None,
 ) -> ClaimResult:
     """Build the response to a worker that has claimed the jobs in `rows`, and requeue the rest of the batch.
 

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import pytest
@@ -24,11 +23,7 @@ async def start_run(deployment: WorkerHarness, jobs: int) -> UUID:
     return await deployment.start_run(jobs)
 
 
-async def test_concurrent_claims_share_a_transaction_and_can_be_repeated(
-    deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    claim_alone = AsyncMock(wraps=claims.claim_jobs)
-    monkeypatch.setattr(claims, "claim_jobs", claim_alone)
+async def test_concurrent_claims_can_be_repeated(deployment: WorkerHarness) -> None:
     runs = [await start_run(deployment, 2) for _ in range(3)]
     async with joined_host(deployment) as host:
         requests = [
@@ -39,7 +34,6 @@ async def test_concurrent_claims_share_a_transaction_and_can_be_repeated(
 
     assert [(batch.run_id, len(batch.jobs)) for batch in first] == [request[1:] for request in requests]
     assert again == first
-    assert claim_alone.await_count == 0
     assert await deployment.pool.fetchval(STARTED) == 5
     assert await deployment.pool.fetchval("SELECT count(*) FROM jobs WHERE dispatch_id IS NULL") == 1
 
@@ -129,16 +123,17 @@ async def test_unexpected_error_does_not_affect_the_others_of_its_group(
     assert [type(response) for response in responses] == [StageResponse, Unavailable, StageResponse]
 
 
-async def test_grouped_claims_work_without_prepared_statements(deployment: WorkerHarness) -> None:
+async def test_claims_work_without_prepared_statements(deployment: WorkerHarness) -> None:
     """Behind a pooler, connections use only unnamed statements."""
     ids = [UUID(await dispatch(deployment, await start_run(deployment, 1))) for _ in range(2)]
     async with joined_host(deployment) as host, deployment.pool.acquire() as conn:
         conn._con.disable_statement_cache()  # type: ignore[attr-defined]
         worker = UUID(host.joined.worker_id), UUID(host.incarnation)
         async with conn.transaction():
-            results = await claims.claim_unrestricted(
-                conn, [claims.ClaimRequest(each, str(each), *worker, 1) for each in ids]
-            )
+            results = [
+                await claims.claim_jobs(conn, claims.ClaimRequest(each, str(each), *worker, 1))
+                for each in ids
+            ]
     await deployment.pool.expire_connections()  # Later tests reuse the pool.
 
-    assert [result and len(result.jobs) for result in results] == [1, 1]
+    assert [len(result.jobs) for result in results] == [1, 1]
