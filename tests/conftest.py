@@ -4,7 +4,6 @@ import asyncio
 import gc
 import logging
 import os
-import signal
 import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
@@ -21,7 +20,6 @@ import structlog
 from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
-from redis.utils import get_lib_version
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 from xdist.scheduler import LoadFileScheduling
@@ -135,22 +133,6 @@ def _shared_trust_store() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _no_trio_detection() -> Iterator[None]:
-    """The in-process transport would otherwise search for the missing `sniffio` package on every request."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("httpx2._transports.asgi.is_running_trio", lambda: False)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _cached_redis_version() -> Iterator[None]:
-    """redis-py searches the installed packages for its own version whenever it opens a connection."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("redis.utils.get_lib_version", cache(get_lib_version))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
 def _fixed_build_id() -> Iterator[None]:
     """Temporal's default build id is a hash of all loaded modules, which takes seconds to compute."""
     with pytest.MonkeyPatch.context() as patch:
@@ -169,17 +151,6 @@ def _uncached_loggers() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(structlog, "configure", configure_uncached)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _no_signal_handler_formatting() -> Iterator[None]:
-    """Early releases of Python 3.11 format each finished task and its result to look up a signal handler."""
-    to_enum = vars(signal)["_int_to_enum"]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            "signal._int_to_enum", lambda value, kind: value if callable(value) else to_enum(value, kind)
-        )
         yield
 
 

@@ -19,7 +19,6 @@ from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict
-from runlane.embedded.fork_server import ForkServer
 from runlane.logs import configure
 from runlane.workspaces.members import OPERATORS
 
@@ -30,27 +29,19 @@ REFRESH_S: Final = 0.5
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}
 
 
-async def run_up(
-    state_dir: Path, networks: tuple[str, ...], *, is_detached: bool, fork_server: ForkServer | None = None
-) -> None:
+async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: bool) -> None:
     """Start the local installation and run it until SIGINT or SIGTERM. A signal also aborts the start-up.
-
-    Args:
-        fork_server: A fork server to use instead of starting one. It is stopped at the end.
 
     Raises:
         CommandError: Another process is already running an installation in `state_dir`.
     """
     configure("console", "warning")
-    options = PlatformOptions(state_dir, networks, fork_server=fork_server)
+    options = PlatformOptions(state_dir, networks)
     try:
         await until_interrupted(_run(options, is_detached=is_detached))
     except Conflict as error:
         cause = Cause(error.code)
         raise CommandError(error.detail, ExitCode.REFUSED, cause=cause, hint="runlane down") from error
-    finally:
-        if fork_server is not None:
-            await fork_server.aclose()
     if not is_detached:
         note("Stopped.")
 

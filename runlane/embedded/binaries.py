@@ -99,11 +99,11 @@ def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
         raise StackError(f"{variable}: {error.detail} Correct or unset this environment variable.") from error
 
 
-def from_conda(server: str, packages: conda.PackageSet, env: Mapping[str, str]) -> Binary:
+def from_conda(server: str, env: Mapping[str, str]) -> Binary:
     """Return a server's executable from the conda environment, which must already be installed."""
-    conda.check_ownership(packages, env)
-    prefix = conda.prefix(packages, env)
-    if server == "s3" and packages != conda.LEGACY_PACKAGES:
+    conda.check_ownership(conda.PACKAGES, env)
+    prefix = conda.prefix(conda.PACKAGES, env)
+    if server == "s3":
         return _inspect_garage(prefix)
     return inspect(server, prefix / "bin" / _EXECUTABLES[server][0], Source.CONDA_FORGE)
 
@@ -138,21 +138,6 @@ def inspect(server: str, path: Path, source: Source) -> Binary:
             return _with_postgres_tools(binary) if product is POSTGRES else binary
     expected = " or ".join(product.name for product in products)
     raise StackError(f"{path} is not a {expected} executable. Its version output was {output[:100]!r}.")
-
-
-def postgres_bin(env: Mapping[str, str]) -> Path:
-    """Find the folder of PostgreSQL's programs without installing anything."""
-    return (from_variable("postgres", env) or from_wheel_or_system("postgres", env)).path.parent
-
-
-def valkey_server() -> Path:
-    """Find `valkey-server` or `redis-server` without installing anything."""
-    return from_wheel_or_system("valkey", os.environ).path
-
-
-def temporal_cli() -> Path:
-    """Find `temporal` without installing anything."""
-    return from_wheel_or_system("temporal", os.environ).path
 
 
 def _inspect_garage(prefix: Path) -> Binary:

@@ -44,11 +44,6 @@ PACKAGES: Final = PackageSet(
     ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "garage=2.2"),
     "110 MB download, 800 MB on disk",
 )
-LEGACY_PACKAGES: Final = PackageSet(
-    ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "seaweedfs=4.18"),
-    "180 MB download, 1 GB on disk",
-)
-"""The packages of state folders that predate Garage. Do not edit: `servers.json` refers to their hash."""
 
 
 def find_installer(env: Mapping[str, str]) -> str | None:

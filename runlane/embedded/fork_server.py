@@ -25,8 +25,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn, Self
 
-import psutil
-
 from runlane.core.processes import python_argv
 from runlane.embedded.state import ProcessRecord
 
@@ -66,14 +64,14 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """A handle to a fork server, which forks processes on request. Create one with `start` or `split_off`.
+    """A handle to a fork server, which forks processes on request. Create one with `start`.
 
     The fork server exits when the current process does, but the forked processes keep running.
     """
 
     def __init__(
         self,
-        process: subprocess.Popen[bytes] | psutil.Process,
+        process: subprocess.Popen[bytes],
         control: socket.socket,
         modules: Sequence[str],
         env: Mapping[str, str],
@@ -101,29 +99,6 @@ class ForkServer:
                 umask=0o077,
             )
         return cls(process, control, modules, env)
-
-    @classmethod
-    def split_off(cls, modules: Sequence[str], private_fd: int) -> Self:
-        """Import `modules` and fork a fork server from the current process, so that both share them.
-
-        Every forked process inherits the state of the current one. It must therefore be unbuffered, run in a
-        `fork_server_environment` and have no threads or event loop yet. The fork server keeps its stderr.
-
-        Args:
-            private_fd: A file descriptor that the fork server must not inherit.
-        """
-        _preload(modules)
-        control, remote = socket.socketpair()
-        if (pid := os.fork()) == 0:
-            os.setsid()
-            os.umask(0o077)
-            os.close(private_fd)
-            control.close()  # First, because it is descriptor 0 if stdin was closed.
-            os.dup2(remote.fileno(), 0)
-            remote.close()
-            _run()
-        remote.close()
-        return cls(psutil.Process(pid), control, modules, os.environ)
 
     @property
     def pid(self) -> int:
@@ -185,7 +160,7 @@ class ForkServer:
 def fork_server_environment(env: Mapping[str, str], state_dir: Path) -> dict[str, str]:
     """Return the environment of an installation's fork server: `env` without Runlane's settings."""
     public = {name: value for name, value in env.items() if not name.startswith("RUNLANE_")}
-    return {**public, **_KEEP_ENVIRON, "RUNLANE_STATE_DIR": str(state_dir)}
+    return {**public, "RUNLANE_STATE_DIR": str(state_dir)}
 
 
 def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:

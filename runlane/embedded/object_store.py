@@ -37,7 +37,6 @@ _SINGLE_METADATA_DATABASE: Final = {
     "WEED_LEVELDB_DIR": "data/filerldb",
 }
 """SeaweedFS keeps metadata in eight databases by default, which take 70 MiB more after a restart."""
-_DEFAULT_METADATA_FOLDER: Final = "data/filerldb2"
 _TEMPORARY_BUCKET: Final = "runlane-starting"
 _SEAWEEDFS_OPTIONS: Final = (
     "-s3",
@@ -147,8 +146,7 @@ class SeaweedStore(ObjectStore):
             "AWS_SECRET_ACCESS_KEY": self.secret_key,
         }
         env.setdefault("GOGC", _SEAWEEDFS_GOGC)
-        if not any((self.folder / _DEFAULT_METADATA_FOLDER).glob("*")):  # Existing data stays where it is.
-            env |= _SINGLE_METADATA_DATABASE
+        env |= _SINGLE_METADATA_DATABASE
         for component in ("SIGNING", "SIGNING_READ", "FILER_SIGNING", "FILER_SIGNING_READ"):
             env[f"WEED_JWT_{component}_KEY"] = self.state.secret("s3_signing_key")
         return ProcessSpec(self.name, (*argv, *_SEAWEEDFS_OPTIONS), env, ready=self._ready, cwd=self.folder)

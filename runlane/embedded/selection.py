@@ -41,7 +41,7 @@ async def select_binaries(
     kept = {name: source for name in others if (source := _existing_source(folder, name))}
     if Source.CONDA_FORGE in kept.values():
         try:
-            await conda.install(_conda_packages(folder), env, report)
+            await conda.install(conda.PACKAGES, env, report)
         except StackError as error:
             detail = (
                 f"The data in {folder} needs the servers from conda-forge, which are no longer installed."
@@ -66,7 +66,7 @@ def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary 
     """
     requested = _requested_source(env)
     source = Source.PATH if _has_path(server, env) else _existing_source(folder, server) or requested
-    is_installed, installer = conda.is_installed(_conda_packages(folder), env), conda.find_installer(env)
+    is_installed, installer = conda.is_installed(conda.PACKAGES, env), conda.find_installer(env)
     if source is None:
         source = Source.CONDA_FORGE if is_installed or installer else Source.WHEELS
     if source is Source.CONDA_FORGE and not is_installed and installer:
@@ -81,7 +81,7 @@ async def _select_new(
     problem = None
     if requested is not Source.WHEELS:
         try:
-            await conda.install(_conda_packages(folder), env, report)
+            await conda.install(conda.PACKAGES, env, report)
             chosen = await _locate_all(folder, dict.fromkeys(servers, Source.CONDA_FORGE), env)
             if "postgres" in chosen:
                 await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
@@ -113,7 +113,7 @@ async def _locate_all(
 
 
 def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -> Binary:
-    previous = read_records(folder).get(server) if (folder / server).exists() else None
+    previous = _previous_binary(folder, server)
     remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
     if (binary := binaries.from_variable(server, env)) is None:
         if source is Source.PATH and previous is not None:
@@ -125,7 +125,7 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
                     f"longer be used. {error.detail} {remedy}"
                 ) from error
         elif source is Source.CONDA_FORGE:
-            binary = binaries.from_conda(server, _conda_packages(folder), env)
+            binary = binaries.from_conda(server, env)
         else:
             binary = binaries.from_wheel_or_system(server, env)
     if previous is not None and not _can_replace(binary, previous):
@@ -134,11 +134,6 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
         raise StackError(
             f"The data in {folder / server} was written by {previous} and cannot be used with {binary} at "
             f"{binary.path}. {remedy}"
-        )
-    if previous is None and server == "s3" and (folder / "s3/data").exists() and source is Source.PATH:
-        raise StackError(
-            f"The data in {folder / server} was written by nanio, the bundled S3 server. "
-            f"Unset {PATH_VARIABLES[server]} to keep using nanio."
         )
     return binary
 
@@ -152,11 +147,19 @@ def _can_replace(binary: Binary, previous: Binary) -> bool:
     return binary.version[:2] >= previous.version[:2]
 
 
-def _existing_source(folder: Path, server: str) -> Source | None:
+def _previous_binary(folder: Path, server: str) -> Binary | None:
     if not (folder / server).exists():
         return None
-    record = read_records(folder).get(server)
-    return Source.WHEELS if record is None else record.source  # Earlier versions kept no record.
+    if (binary := read_records(folder).get(server)) is None:
+        raise StackError(
+            f"{folder / _RECORD_FILE} does not say which program wrote {folder / server}. Restore that file "
+            "from a backup, or use a new state folder."
+        )
+    return binary
+
+
+def _existing_source(folder: Path, server: str) -> Source | None:
+    return binary.source if (binary := _previous_binary(folder, server)) else None
 
 
 def _requested_source(env: Mapping[str, str]) -> Source | None:
@@ -170,16 +173,6 @@ def _requested_source(env: Mapping[str, str]) -> Source | None:
 
 def _has_path(server: str, env: Mapping[str, str]) -> bool:
     return bool(env.get(PATH_VARIABLES[server]))
-
-
-def _conda_packages(folder: Path) -> conda.PackageSet:
-    """Return a state folder's conda packages, which are the legacy ones if those wrote any of its data."""
-    is_legacy = any(
-        conda.LEGACY_PACKAGES.folder_name in record.path.parts
-        for server, record in read_records(folder).items()
-        if _existing_source(folder, server) is Source.CONDA_FORGE
-    )
-    return conda.LEGACY_PACKAGES if is_legacy else conda.PACKAGES
 
 
 def read_records(folder: Path) -> dict[str, Binary]:

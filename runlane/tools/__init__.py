@@ -124,10 +124,6 @@ class ParsedRecords:
     reasons: Mapping[str, int]
     """The number of malformed records by reason."""
 
-    @property
-    def quarantined(self) -> int:
-        return sum(self.reasons.values())
-
 
 # Batches of external programs are small, which limits the impact of one bad target.
 _per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, slots=2, large_max_batch=50)

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 import structlog
 
 from runlane.db.connection import open_connection
-from runlane.embedded.binaries import temporal_cli
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.supervisor import Stack
 from runlane.embedded.urls import EXTERNAL_VARIABLES
@@ -20,7 +19,7 @@ from tests.chaos.fault_injector import RECOVERY_LIMIT_S
 from tests.e2e.installation import until
 from tests.support.paths import ROOT
 from tests.support.servers.nginx import run_nginx
-from tests.support.servers.sources import stack_environment
+from tests.support.servers.sources import stack_environment, temporal_cli
 from tests.support.servers.temporal_build import build_temporal
 
 log = structlog.get_logger(__name__)

@@ -12,9 +12,9 @@ import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from runlane.embedded.binaries import temporal_cli
 from tests.deploy.engine import FOLDER, Engine, conda_install
 from tests.support.paths import ROOT
+from tests.support.servers.sources import temporal_cli
 from tests.support.servers.temporal_build import CACHE, build_temporal, build_temporal_ui
 
 DEBIAN_PACKAGES = "busybox,ca-certificates,libnginx-mod-stream,netbase,nginx,prometheus,tzdata"

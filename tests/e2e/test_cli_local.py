@@ -87,9 +87,11 @@ async def test_up_shares_memory_but_not_credentials_with_its_processes(
         await wait_for_output(up, "scan: ready")
         supervisor = psutil.Process(up.pid)
         [worker] = [each for each in supervisor.children(True) if "worker scan" in " ".join(each.cmdline())]
+        fork_server = psutil.Process(worker.ppid())
 
         # Executed programs have randomized addresses, so equal ones show that the processes were forked.
-        assert heap_start(worker) == heap_start(supervisor)
+        assert heap_start(worker) == heap_start(fork_server)
+        assert pepper not in fork_server.environ().values()
         assert pepper not in worker.environ().values()
         assert running_environment(tmp_path)["RUNLANE_KEY_PEPPER"] == pepper
 

@@ -32,16 +32,10 @@ def up(
     reload: Reload = False,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
-    from runlane.cli.up_process import can_exec_supervisor, exec_supervisor
-
-    export_app_options(apps, app_dir, python, reload=reload)
-    folder, networks = state or state_dir(), tuple(allow or ())
-    if not detach and can_exec_supervisor():
-        exec_supervisor(folder, networks)
-
     from runlane.cli.up import run_up
 
-    asyncio.run(run_up(folder, networks, is_detached=detach))
+    export_app_options(apps, app_dir, python, reload=reload)
+    asyncio.run(run_up(state or state_dir(), tuple(allow or ()), is_detached=detach))
 
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:

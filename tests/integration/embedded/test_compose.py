@@ -11,11 +11,10 @@ import pytest
 from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.client import Client
 
-from runlane.embedded import binaries
 from runlane.embedded.supervisor import Stack
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
 from tests.support.paths import ROOT
-from tests.support.servers.sources import stack_environment
+from tests.support.servers.sources import postgres_bin, stack_environment, temporal_cli
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -41,7 +40,7 @@ async def test_postgres_init_is_idempotent(stack: Stack, secrets: Path) -> None:
         "PGHOST": str(admin.hostname),
         "PGPORT": str(admin.port),
         "PGPASSWORD": str(admin.password),
-        "PATH": f"{binaries.postgres_bin({})}{os.pathsep}{os.environ['PATH']}",
+        "PATH": f"{postgres_bin({})}{os.pathsep}{os.environ['PATH']}",
         "RUNLANE_SECRETS_DIR": str(secrets),
         "RUNLANE_POSTGRES_INIT_SQL": str(ROOT / "runlane" / "embedded" / "postgres-init.sql"),
     }
@@ -63,7 +62,7 @@ async def test_postgres_init_is_idempotent(stack: Stack, secrets: Path) -> None:
 
 
 async def test_temporal_namespace_init_is_idempotent(stack: Stack) -> None:
-    bin_folder = binaries.temporal_cli().parent
+    bin_folder = temporal_cli().parent
     env = {
         "TEMPORAL_ADDRESS": stack.urls.temporal_address,
         "TEMPORAL_NAMESPACE": "second",

@@ -16,12 +16,11 @@ from runlane.doctor.checks import run_checks
 from runlane.doctor.results import CheckLevel, CheckResult, worst_level
 from runlane.doctor.servers import check_postgres, check_redis, check_s3
 from runlane.doctor.temporal import check_temporal
-from runlane.embedded import binaries
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import check_listening
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
-from tests.support.servers.sources import stack_environment
+from tests.support.servers.sources import stack_environment, temporal_cli
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -168,7 +167,7 @@ async def test_doctor_imports_without_embedded_extra() -> None:
 async def _plain_temporal(stack: Stack, partitions: int) -> AsyncIterator[str]:
     name = f"plain-temporal-{partitions}"
     address = f"127.0.0.1:{stack.port(name)}"
-    argv = [str(binaries.temporal_cli()), "server", "start-dev", "--headless", "--ip", "127.0.0.1"]
+    argv = [str(temporal_cli()), "server", "start-dev", "--headless", "--ip", "127.0.0.1"]
     for kind in ("Read", "Write"):
         argv += ["--dynamic-config-value", f"matching.numTaskqueue{kind}Partitions={partitions}"]
     argv += ["--port", str(stack.port(name))]

@@ -94,7 +94,7 @@ async def test_hostile_values_are_merged(merge_harness: MergeHarness, category: 
     summary = merged.summaries[job.job_id]
     assert summary.outside == 0
     assert summary.new == len(parsed.records) > 0
-    assert parsed.quarantined >= 3
+    assert sum(parsed.reasons.values()) >= 3
     assert merged.envelopes
 
 

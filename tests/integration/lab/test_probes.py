@@ -86,7 +86,7 @@ async def run_probe(launcher: Launcher, tool: str, targets: Sequence[Json], opti
 
 def parsed(tool: str, result: Result, kind: type[R]) -> list[R]:
     reading = parse_records(TOOLS[tool].category, result.records)
-    assert reading.quarantined == 0, reading.reasons
+    assert reading.reasons == {}
     return [record for record in reading.records if isinstance(record, kind)]
 
 

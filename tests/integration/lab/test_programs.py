@@ -73,7 +73,7 @@ async def run(batch: PerJobBatch) -> dict[str, AttemptResult]:
 
 def parse_ports(member: AttemptResult) -> dict[int, PortRecord]:
     parsed = parse_records(Category.PORTS_SCANNER, [orjson.loads(text) for text in member.records])
-    assert parsed.quarantined == 0
+    assert parsed.reasons == {}
     return {record.port: record for record in parsed.records if isinstance(record, PortRecord)}
 
 

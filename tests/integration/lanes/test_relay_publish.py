@@ -18,7 +18,6 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import UnknownEvent
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded import binaries
 from runlane.embedded.supervisor import Stack
 from runlane.events import Envelope
 from runlane.settings import Settings
@@ -34,6 +33,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.bus.redis_servers import INSTALLED, RedisServer, run_server
 from tests.support.databases import Database
+from tests.support.servers.sources import valkey_server
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
@@ -194,7 +194,7 @@ async def test_relay_recovers_from_a_lost_connection(
 @pytest.fixture
 async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterator[RedisServer]:
     """Run a private, persistent Redis server. The shared one would be restarted automatically."""
-    program = str(binaries.valkey_server()) if redis_server == stack.urls.redis else INSTALLED
+    program = str(valkey_server()) if redis_server == stack.urls.redis else INSTALLED
     async with run_server(program, tmp_path, "--appendonly", "yes", "--appendfsync", "always") as own:
         yield own
 

@@ -13,7 +13,6 @@ from runlane.db.connection import Pool, open_connection
 from runlane.doctor.processes import check_relay
 from runlane.doctor.results import CheckLevel
 from runlane.doctor.servers import check_redis
-from runlane.embedded import binaries
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     CAP,
@@ -30,6 +29,7 @@ from tests.support.bus.event_bus import (
     wait_for_checkpoint,
 )
 from tests.support.bus.redis_servers import run_server
+from tests.support.servers.sources import valkey_server
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -84,7 +84,7 @@ async def test_full_redis_is_trimmed_without_losing_events(
     headroom: int,
 ) -> None:
     async with (
-        run_server(str(binaries.valkey_server()), tmp_path) as server,
+        run_server(str(valkey_server()), tmp_path) as server,
         stream.connect(server.url) as redis,
     ):
         settings = settings.model_copy(update={"redis_url": server.url})

@@ -13,7 +13,6 @@ from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.cli.commands.processes import migrate_database
 from runlane.db.connection import open_connection, open_pool, workspace_transaction
-from runlane.embedded import binaries
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance import invariants
 from runlane.settings import Settings
@@ -22,6 +21,7 @@ from tests.support.databases import execute_as_admin
 from tests.support.factories import insert_pending_run, insert_target, insert_workspace
 from tests.support.paths import ROOT
 from tests.support.servers.daemons import require_program
+from tests.support.servers.sources import postgres_bin, temporal_cli
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -51,7 +51,7 @@ def documented_commands(page: str, heading: str) -> str:
 
 def shell_environment(stack: Stack, folder: Path) -> dict[str, str]:
     urls, server = stack.urls, f"127.0.0.1:{stack.port('postgres')}"
-    programs = (binaries.postgres_bin(os.environ), binaries.temporal_cli().parent, os.environ["PATH"])
+    programs = (postgres_bin(os.environ), temporal_cli().parent, os.environ["PATH"])
     return {
         "PATH": os.pathsep.join(map(str, programs)),
         "HOME": str(folder),

@@ -26,11 +26,11 @@ from runlane.bus import outbox
 from runlane.bus.queries import count_unpublished
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.embedded import binaries
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import scanning
 from runlane.settings import Settings
 from tests.support.ports import free_port
+from tests.support.servers.sources import valkey_server
 from tests.support.waiting import until
 
 CAP = 100_000
@@ -58,7 +58,7 @@ def quick_lanes(
 def cluster(folder: Path) -> Iterator[str]:
     """Start a Redis server in cluster mode and yield its URL, without waiting until it is ready."""
     port, bus_port = free_port(), free_port()
-    argv = [str(binaries.valkey_server()), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
+    argv = [str(valkey_server()), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
     argv += ["--cluster-enabled", "yes", "--cluster-port", str(bus_port), "--save", ""]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, start_new_session=True) as server:
         try:

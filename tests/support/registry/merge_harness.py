@@ -99,7 +99,7 @@ class MergeHarness:
     ) -> MergeJob:
         """Build a complete, reachable job from raw records. `changes` overrides its fields."""
         parsed = parse_records(category, raws)
-        assert not parsed.quarantined, parsed.reasons
+        assert parsed.reasons == {}, parsed.reasons
         return self.job_from_records(category, parsed.records, minute=minute, coverage=coverage, **changes)
 
     def job_from_records(

@@ -23,7 +23,7 @@ TOOL_CONTEXT = ToolContext("/private")
 
 
 def is_readable(category: Category, *raws: RawRecord) -> bool:
-    return parse_records(category, [json.loads(json.dumps(dict(raw))) for raw in raws]).quarantined == 0
+    return parse_records(category, [json.loads(json.dumps(dict(raw))) for raw in raws]).reasons == {}
 
 
 def first_command(name: str, job: ToolJob = APP_JOB, options: ToolOptions | None = None) -> Command:

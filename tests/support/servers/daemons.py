@@ -16,8 +16,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from runlane.embedded.binaries import valkey_server
 from tests.support.servers.nginx import write_files
+from tests.support.servers.sources import valkey_server
 from tests.support.waiting import WAIT_S
 
 Endpoint = tuple[str, int]

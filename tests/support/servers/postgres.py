@@ -11,13 +11,13 @@ from pathlib import Path
 import asyncpg
 
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.embedded import binaries
 from runlane.embedded.postgres import SETTINGS
 from runlane.embedded.privileges import unprivileged_identity
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.supervisor import Stack
 from runlane.embedded.urls import EXTERNAL_VARIABLES
 from tests.support.link import Link
+from tests.support.servers.sources import postgres_bin
 from tests.support.waiting import until
 
 _IS_REPLICATED = """
@@ -40,7 +40,7 @@ class PostgresCluster:
         }
 
     async def start_replica(self) -> None:
-        programs, folder = binaries.postgres_bin(os.environ), self.stack.folder / "postgres"
+        programs, folder = postgres_bin(os.environ), self.stack.folder / "postgres"
         data = folder / "replica"
         options = ("--write-recovery-conf", "--checkpoint=fast", "--no-sync")
         backup = await asyncio.create_subprocess_exec(

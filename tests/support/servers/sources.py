@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import pytest
 
 from runlane.embedded import conda
+from runlane.embedded.binaries import from_variable, from_wheel_or_system
 from runlane.embedded.errors import StackError
 from runlane.embedded.selection import SOURCE_VARIABLE
 
@@ -28,3 +30,18 @@ async def require_conda_servers(packages: conda.PackageSet = conda.PACKAGES) -> 
         await conda.install(packages, os.environ, print)
     except StackError as error:
         pytest.skip(f"The servers from conda-forge are not available. {error.detail}")
+
+
+def postgres_bin(env: Mapping[str, str]) -> Path:
+    """Find the folder of PostgreSQL's programs without installing anything."""
+    return (from_variable("postgres", env) or from_wheel_or_system("postgres", env)).path.parent
+
+
+def valkey_server() -> Path:
+    """Find `valkey-server` or `redis-server` without installing anything."""
+    return from_wheel_or_system("valkey", os.environ).path
+
+
+def temporal_cli() -> Path:
+    """Find `temporal` without installing anything."""
+    return from_wheel_or_system("temporal", os.environ).path

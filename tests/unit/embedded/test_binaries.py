@@ -145,24 +145,6 @@ async def test_new_state_gets_garage_and_does_not_download_seaweedfs(machine: Ma
     assert "seaweedfs" not in machine.installations[0].split("--channel")[1]
 
 
-@pytest.mark.parametrize(("server", "product"), [("s3", "SeaweedFS"), ("valkey", "Valkey")])
-async def test_state_that_predates_garage_keeps_its_packages(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, server: str, product: str
-) -> None:
-    machine.add_installer()
-    with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(conda, "PACKAGES", conda.LEGACY_PACKAGES)
-        first = await machine.start(server)
-    assert (first.product, first.path.parents[1].name) == (product, "servers-5a48b1a7")
-
-    assert predict_binary(machine.root / "state", server, machine.env) == first
-    assert await machine.start(server) == first
-    assert len(machine.installations) == 1
-    shutil.rmtree(machine.root / "cache")
-    assert await machine.start(server) == first
-    assert machine.installations[-1].endswith("seaweedfs=4.18")
-
-
 async def test_seaweedfs_cannot_replace_garage(machine: Machine) -> None:
     machine.add_installer()
     await machine.start("s3")
@@ -264,12 +246,17 @@ async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine
 
 async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: Machine) -> None:
     await machine.start("s3")
-    (machine.root / "unrecorded/s3/data").mkdir(parents=True)
     machine.add_installer()
 
-    for state in ("state", "unrecorded"):
-        assert (await machine.start("s3", state)).source is Source.WHEELS
+    assert (await machine.start("s3")).source is Source.WHEELS
     assert machine.installations == []
+
+
+async def test_data_of_an_unrecorded_server_is_refused(machine: Machine) -> None:
+    (machine.root / "state/s3/data").mkdir(parents=True)
+
+    with pytest.raises(StackError, match="does not say which program wrote"):
+        await machine.start("s3")
 
 
 async def test_state_from_conda_forge_never_falls_back(machine: Machine) -> None:

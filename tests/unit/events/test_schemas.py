@@ -11,13 +11,13 @@ from pydantic import JsonValue, create_model
 
 from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
 from runlane.events.catalog import EVENT_CATALOG
-from runlane.events.compatibility import breaking_changes, get_shapes
 from runlane.events.leaf import Leaf
 from runlane.events.payloads import base, scanning
 from runlane.events.payloads.administration import NetworkPayload
 from runlane.events.schemas import ATTRIBUTES, OPTIONAL_ATTRIBUTES, asyncapi_document, event_schemas
 from runlane.events.wire import to_fields
 from tests.contracts.record import BASELINE, load_baseline
+from tests.support.event_compatibility import breaking_changes, get_shapes
 from tests.support.paths import ROOT
 
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")

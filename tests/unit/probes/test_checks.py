@@ -68,7 +68,7 @@ async def check(
     target = {"host": "app.test", "address": server.host, "port": server.port, "url": url}
     records, done = await run_job(webcheck.run_job, target, **options)
     parsed = parse_records(Category.VULNERABILITIES, records)
-    assert parsed.quarantined == 0, parsed.reasons
+    assert parsed.reasons == {}
     return [record for record in parsed.records if isinstance(record, FindingRecord)], done
 
 

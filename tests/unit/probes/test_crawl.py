@@ -30,7 +30,7 @@ async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord]
     target = {"host": "app.test", "address": server.host, "port": server.port, "url": f"{origin}/"}
     records, done = await run_job(webcrawl.run_job, target, **options)
     parsed = parse_records(Category.URL_DISCOVERY, records)
-    assert parsed.quarantined == 0, parsed.reasons
+    assert parsed.reasons == {}
     urls = [record for record in parsed.records if isinstance(record, UrlRecord)]
     assert len({record.url for record in urls}) == len(urls)
     assert done.coverage == {"scope": f"{origin}/"}

@@ -50,7 +50,7 @@ async def probe(server: WebServer, *, tls: bool | None = False, **options: Any) 
     records, done = await run_job(webprobe.run_job, target, **options)
     assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
     parsed = parse_records(Category.HTTP_PROBE, records)
-    assert parsed.quarantined == 0, parsed.reasons
+    assert parsed.reasons == {}
     [record] = parsed.records
     assert isinstance(record, HttpRecord)
     return record

@@ -83,7 +83,7 @@ def test_httpx_line_is_parsed() -> None:
     ]
     assert read.record["headers"] == {"content-type": "text/html", "x-frame-options": "DENY"}
     parsed = parse_records(Category.HTTP_PROBE, [dict(read.record)])
-    assert (parsed.quarantined, len(parsed.records)) == (0, 1)
+    assert (sum(parsed.reasons.values()), len(parsed.records)) == (0, 1)
     assert httpx.parse_line(b'{"failed":true,"input":"x"}') is None
 
 

@@ -129,14 +129,14 @@ def test_malformed_records_are_quarantined_individually() -> None:
     parsed = parse_records(Category.VULNERABILITIES, raws)
 
     assert len(parsed.records) == 1
-    assert parsed.quarantined == 9
+    assert sum(parsed.reasons.values()) == 9
     assert list(parsed.reasons.values()) == [7, 1, 1]
     assert next(iter(parsed.reasons)).startswith("Field 'severity' must be one of: critical")
 
 
 def test_bench_has_no_records() -> None:
     assert parse_records(Category.BENCH, []).records == ()
-    assert parse_records(Category.BENCH, [{}]).quarantined == 1
+    assert sum(parse_records(Category.BENCH, [{}]).reasons.values()) == 1
 
 
 def test_rejection_reason_is_truncated_and_sanitized() -> None:

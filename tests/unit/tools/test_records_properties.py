@@ -80,8 +80,8 @@ def test_every_parser_returns_a_record_or_raises_malformed_record(value: Any) ->
 def test_every_raw_record_is_either_kept_or_counted(category: Category, values: list[Any]) -> None:
     parsed = parse_records(category, values)
 
-    assert len(parsed.records) + parsed.quarantined == len(values)
-    assert len(parsed.reasons) <= min(parsed.quarantined, 11)
+    assert len(parsed.records) + sum(parsed.reasons.values()) == len(values)
+    assert len(parsed.reasons) <= min(sum(parsed.reasons.values()), 11)
 
 
 PARTS = st.text(alphabet=st.characters(exclude_categories=["Cs"]), max_size=20)
