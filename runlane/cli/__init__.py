@@ -56,6 +56,7 @@ from runlane.cli.commands import (
 from runlane.cli.errors import CommandError, ExitCode, from_runlane_error
 from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
+from runlane.cli.packages import check_packages
 from runlane.core.errors import RunlaneError
 from runlane_sdk.errors import NotConfigured
 
@@ -185,16 +186,12 @@ def _app_for(command: str) -> typer.Typer:
 
 
 def main() -> None:
-    """Run the CLI."""
-    run_command(_app_for(sys.argv[1] if len(sys.argv) > 1 else ""))
-
-
-def run_command(command: Callable[[], object]) -> None:
-    """Run `command` as the process's main function, and map its errors to an `ExitCode`."""
+    """Run the CLI, and map its errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
     try:
-        command()
+        check_packages()
+        _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()
     except CommandError as error:
         print_error(error)
         raise SystemExit(error.exit_code) from None

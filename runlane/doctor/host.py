@@ -1,6 +1,5 @@
-"""Checks of the local host: packages, settings, secrets, disk space and executables."""
+"""Checks of the local host: settings, secrets, disk space and executables."""
 
-import importlib
 import os
 import shutil
 import tempfile
@@ -18,14 +17,13 @@ from runlane.tools import TOOLS
 from runlane.tools.adapters import PROGRAMS, required_programs
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
-PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 MIN_FREE_BYTES: Final = 1 << 30
 
 
 def check_installation(settings: Settings) -> list[CheckResult]:
-    """Check the installed Python packages, the environment variables' names and the server executables."""
+    """Check the environment variables' names and the server executables."""
     servers = [_check_embedded_server(name, settings) for name in EXTERNAL_VARIABLES]
-    return [_check_packages(), _check_variables(), *servers]
+    return [_check_variables(), *servers]
 
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
@@ -55,25 +53,6 @@ def check_machine(settings: Settings) -> list[CheckResult]:
         CheckResult("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}"),
         *(CheckResult("settings", CheckLevel.WARN, conflict) for conflict in alias_conflicts(settings)),
     ]
-
-
-def _check_packages() -> CheckResult:
-    """Check that all of Runlane's top-level Python packages are imported from the same folder."""
-    folders: set[Path] = set()
-    for name in PACKAGES:
-        try:
-            origin = importlib.import_module(name).__file__
-        except ImportError as error:
-            return CheckResult("packages", CheckLevel.FAIL, f"{name}: {error}")
-        if origin is None:
-            return CheckResult("packages", CheckLevel.FAIL, f"{name} is shadowed by a namespace package.")
-        folders.add(Path(origin).resolve().parent.parent)
-    if len(folders) > 1:
-        locations = ", ".join(map(str, sorted(folders)))
-        return CheckResult(
-            "packages", CheckLevel.FAIL, f"Loaded from several locations: {locations}. Use a clean venv."
-        )
-    return CheckResult("packages", CheckLevel.OK, f"all in {folders.pop()}")
 
 
 def _check_variables() -> CheckResult:

@@ -59,7 +59,7 @@ async def test_fresh_stack_is_healthy(configure: Configure) -> None:
 
     # The first core worker creates the sweep schedules.
     assert [check.name for check in checks if check.level is not CheckLevel.OK] == ["sweeps"]
-    assert {"packages", "schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
+    assert {"schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
 
 async def test_doctor_leaves_no_workflow_and_no_object_behind(stack: Stack, configure: Configure) -> None:

@@ -15,8 +15,8 @@ from typer.main import get_command
 
 from runlane.cli import app
 from runlane.cli.commands import processes
+from runlane.cli.packages import PACKAGES
 from runlane.cli.platform import SERVER_ONLY_VARIABLES
-from runlane.doctor.host import PACKAGES
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 from runlane.settings import Settings, variable
 from runlane.tools.adapters import PROGRAMS
@@ -115,7 +115,7 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
 def test_image_contains_every_package() -> None:
     copied = re.findall(r"^COPY ([\w/]+) \1$", (ROOT / "Dockerfile").read_text(), flags=re.MULTILINE)
 
-    assert {*PACKAGES, "sdk/runlane_sdk"} == set(copied)
+    assert {*("runlane", *PACKAGES), "sdk/runlane_sdk"} == set(copied)
 
 
 def test_every_dependency_has_a_usable_condition(compose: Compose) -> None:
