@@ -1,12 +1,11 @@
 """The documentation's tables and chart, generated from the results in `benchmarks/results/`."""
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
 
-from benchmarks import publishing, scaling, throughput
+from benchmarks import publishing, scaling
 from benchmarks.peers import rendering
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
@@ -17,20 +16,16 @@ CHART: Final = ROOT / "docs" / "images" / "peers.svg"
 SIZING_GUIDE: Final = ROOT / "docs" / "operations" / "sizing.md"
 
 
-def _bounds(document: Document, *, parts: tuple[str, ...]) -> str:
-    bounds = [Bound(**bound) for part in parts for bound in document["bounds"][part]]
+def _growth(document: Document) -> str:
+    bounds = [Bound(**bound) for bound in document["bounds"]["growth"]]
     return f"{bounds_table(bounds)}\n\n{describe_origin(document)}"
-
-
-def _throughput(document: Document) -> str:
-    return f"{throughput.table(document)}\n\n{_bounds(document, parts=('throughput',))}"
 
 
 def _idle(document: Document) -> str:
     idle = document["idle"]
     servers = f"Servers: {', '.join(idle['servers'])}."
-    startup = f"The first start took {idle['startup_s']:.1f} s."
-    return "\n".join((_bounds(document, parts=("idle",)), servers, startup))
+    result = f"It used {idle['pss_mib']:.0f} MiB. Its first start took {idle['startup_s']:.1f} s."
+    return f"{result}\n\n{describe_origin(document)}\n{servers}"
 
 
 def _lists(document: Document) -> str:
@@ -49,12 +44,8 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(ROOT / "README.md", "scan"): ("scan", scan_rendering.estate_table),
     Section(README, "scan"): ("scan", scan_rendering.tables),
     Section(README, "peers"): ("peers", rendering.tables),
-    Section(README, "throughput"): ("bench", _throughput),
-    Section(README, "latency"): ("bench", partial(_bounds, parts=("latency",))),
     Section(README, "idle"): ("bench", _idle),
-    Section(README, "growth"): ("bench", partial(_bounds, parts=("growth",))),
-    Section(README, "bridge"): ("bench", partial(_bounds, parts=("bus", "deliveries"))),
-    Section(README, "work"): ("bench", partial(_bounds, parts=("work",))),
+    Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),
     Section(SIZING_GUIDE, "scaling"): ("scaling", scaling.tables),
 }

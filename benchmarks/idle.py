@@ -16,10 +16,8 @@ from typing import Final
 import psutil
 
 from benchmarks.installation import describe_servers
-from benchmarks.report import Bound
 from runlane.core.processes import python_argv
 
-LIMIT_MIB: Final = 900
 SETTLE_S: Final = 10.0
 MEBIBYTE: Final = 1024 * 1024
 
@@ -41,24 +39,19 @@ class IdleStack:
             f" with {', '.join(self.servers)}"
         )
 
-    def bound(self) -> Bound:
-        return Bound("idle embedded stack, PSS", self.pss_mib, LIMIT_MIB, False, "MiB")
 
-
-async def measure(has_started: asyncio.Event) -> IdleStack:
+async def measure() -> IdleStack:
     """Start and stop an installation twice. Return the first start-up time and the higher memory use.
-
-    Sets `has_started` after the first start. Nothing is timed after that, so other work may then run.
 
     Raises:
         RuntimeError: It did not start.
     """
     with tempfile.TemporaryDirectory(prefix="runlane-idle-", ignore_cleanup_errors=True) as folder:
-        starts = [await _measure_start(f"{folder}/state", has_started) for _ in range(2)]
+        starts = [await _measure_start(f"{folder}/state") for _ in range(2)]
     return replace(max(starts, key=lambda start: start.pss_mib), startup_s=starts[0].startup_s)
 
 
-async def _measure_start(state_dir: str, has_started: asyncio.Event) -> IdleStack:
+async def _measure_start(state_dir: str) -> IdleStack:
     env = {**os.environ, "RUNLANE_STATE_DIR": state_dir}
     began = time.monotonic()
     supervisor = await asyncio.create_subprocess_exec(
@@ -68,7 +61,6 @@ async def _measure_start(state_dir: str, has_started: asyncio.Event) -> IdleStac
     try:
         await supervisor.stderr.readuntil(b"scan: ready")
         startup_s = time.monotonic() - began
-        has_started.set()
         await asyncio.sleep(SETTLE_S)
         memory = await asyncio.to_thread(_memory_mib, psutil.Process(supervisor.pid))
         return IdleStack(startup_s, *memory, describe_servers(Path(state_dir)))

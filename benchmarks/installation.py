@@ -9,15 +9,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-import asyncpg
 import structlog
 
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.embedded.selection import read_records
-from runlane.embedded.supervisor import Stack
 
 _BEGAN: Final = time.monotonic()
-_BULK_LOAD_SETTINGS: Final = {"full_page_writes": "off", "max_wal_size": "4GB", "wal_init_zero": "off"}
 
 
 def announce(message: str) -> None:
@@ -46,23 +43,3 @@ async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platfo
         options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
         async with open_platform(options, environment) as platform:
             yield platform
-
-
-@asynccontextmanager
-async def bulk_loading(stack: Stack) -> AsyncIterator[None]:
-    """Make PostgreSQL write less while tables are filled, since the disk is often the bottleneck.
-
-    Afterwards, the settings are restored and a checkpoint writes out the data, before any measurement.
-    """
-    admin = await asyncpg.connect(stack.database_admin)
-    try:
-        for name, value in _BULK_LOAD_SETTINGS.items():
-            await admin.execute(f"ALTER SYSTEM SET {name} = '{value}'")
-        await admin.execute("SELECT pg_reload_conf()")
-        yield
-        for name in _BULK_LOAD_SETTINGS:
-            await admin.execute(f"ALTER SYSTEM RESET {name}")
-        await admin.execute("SELECT pg_reload_conf()")
-        await admin.execute("CHECKPOINT")
-    finally:
-        await admin.close()

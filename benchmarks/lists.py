@@ -18,7 +18,6 @@ import httpx2
 
 from benchmarks.growth import SET_UNLOGGED, temporary_database
 from benchmarks.report import Bound
-from benchmarks.turns import WaitForTurn
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
 from tests.support.api_harness import open_api
@@ -190,12 +189,11 @@ class _Console:
             raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
 
 
-async def measure(platform: Platform, wait_for_turn: WaitForTurn) -> list[Timing]:
+async def measure(platform: Platform) -> list[Timing]:
     """Time the first and last page of every list."""
     pages: dict[str, tuple[str, str]] = {}
     timings = []
     async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
-        await wait_for_turn()
         for path, order in LISTS.items():
             urls = await small.find_pages(path, order), await large.find_pages(path, order)
             for label, small_url, large_url in zip(("first", "last"), *urls, strict=True):

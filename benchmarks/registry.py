@@ -37,21 +37,6 @@ class Load:
         return self.jobs_per_step * self.steps
 
 
-@dataclass(frozen=True, slots=True)
-class Throughput:
-    load: Load
-    cost: Cost
-    run_s: float
-    """Seconds until the run ended. The cost also covers the lanes' remaining work."""
-    batches: int
-
-    def line(self) -> str:
-        return (
-            f"batch {self.load.batch}: {self.cost.line()}; {self.batches:,} batches; "
-            f"drained {self.cost.seconds - self.run_s:.1f} s after the run"
-        )
-
-
 async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]:
     """Create numbered targets with their primary assets, so that runs discover nothing new."""
     rows = await pool.fetch(
@@ -67,25 +52,21 @@ async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]
     return ids
 
 
-async def measure(
-    platform: Platform, pool: Pool, client: Client, load: Load, targets: list[UUID]
-) -> Throughput:
+async def measure(platform: Platform, pool: Pool, client: Client, load: Load, targets: list[UUID]) -> Cost:
     """Run one load on an idle platform."""
-    run_id, run_s = UUID(int=0), 0.0
+    run_id = UUID(int=0)
 
     async def run_and_drain() -> None:
-        nonlocal run_id, run_s
+        nonlocal run_id
         began = time.perf_counter()
         run_id = await start(platform, pool, client, load, platform.workspace_id, targets)
         await wait_for_run(client, run_id)
-        run_s = time.perf_counter() - began
         await wait_until_drained(pool, began)
 
     await wait_until_drained(pool)
     cost = await measure_cost(pool, lambda: cpu.spent(platform.stack), load.jobs, run_and_drain)
     await check_completed(pool, [run_id], load.jobs)
-    batches = await pool.fetchval("SELECT count(*) FROM dispatches WHERE run_id = $1", run_id)
-    return Throughput(load, cost, run_s, batches)
+    return cost
 
 
 async def start(

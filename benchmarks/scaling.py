@@ -23,7 +23,6 @@ from benchmarks.cost import Cost, measure_cost, vacuum, wait_for_summaries, wait
 from benchmarks.installation import announce
 from benchmarks.publishing import Document, describe_origin, markdown_table
 from benchmarks.registry import Load
-from benchmarks.report import Bound, bounds_table
 from benchmarks.waiting import wait_until
 from runlane.cli.platform import SERVER_ONLY_VARIABLES, Platform
 from runlane.core.processes import python_argv
@@ -35,8 +34,6 @@ from runlane.workspaces.service import WorkspacePolicy, create_workspace, update
 RUN_SIZES: Final = (1_000, 10_000, 100_000)
 WORKSPACES: Final = (1, 10, 100, 1_000)
 WORKERS: Final = (1, 2, 4, 8)
-MAX_GROWTH: Final = 1.25
-"""The limit for the ratio of the CPU per job of two runs."""
 MIN_POINT_JOBS: Final = 20_000
 """Smaller runs are repeated until they add up to this many jobs, which averages out the machine's noise."""
 ROUNDS: Final = 4
@@ -105,11 +102,6 @@ class Scaling:
 
     def as_document(self) -> Document:
         return asdict(self)
-
-    def bounds(self) -> list[Bound]:
-        costs = [point.cost.cpu_ms_per_job for point in self.points if point.curve == "run_size"]
-        name = "highest ÷ lowest CPU per job, by run size"
-        return [Bound(name, max(costs) / min(costs), MAX_GROWTH, False, "×")]
 
 
 class _Bench:
@@ -197,9 +189,7 @@ class _Bench:
         return dict(totals)
 
 
-async def measure(
-    platform: Platform, pool: Pool, client: Client, scale: float = 1.0, *, only_run_size: bool = False
-) -> Scaling:
+async def measure(platform: Platform, pool: Pool, client: Client, scale: float = 1.0) -> Scaling:
     """Measure the curves. `scale` multiplies the numbers of jobs and workspaces, for a quick trial."""
 
     def scaled(number: int) -> int:
@@ -215,8 +205,6 @@ async def measure(
     runs_by_size = {scaled(jobs): max(1, MIN_POINT_JOBS // jobs) for jobs in RUN_SIZES}
     rounds = [await bench.measure_run_sizes(runs_by_size, swap=number % 2 == 1) for number in range(ROUNDS)]
     points += [Point.total(same_size) for same_size in zip(*rounds, strict=True)]
-    if only_run_size:
-        return Scaling(points)
     await bench.settle()
     load = Load(SCAN_BATCH, scaled(RUN_SIZES[0]))
     points.append(await bench.measure("scan_batches", load.jobs, load, SCAN_BATCH_RUNS, concurrency=1))
@@ -242,7 +230,7 @@ def tables(document: Document) -> str:
         header = (variable, "Jobs/s", "Jobs per batch", "CPU ms per job", "Cores in use", "Busiest, in cores")
         if rows := [_row(point) for point in scaling.points if point.curve == curve]:
             parts += [f"**{title}**", markdown_table(header, rows)]
-    parts += [bounds_table(scaling.bounds()), describe_origin(document)]
+    parts.append(describe_origin(document))
     return "\n\n".join(parts)
 
 

@@ -1,7 +1,4 @@
-"""`make bench-peers`: Runlane and other Python queues, taking turns on the same servers.
-
-Exits non-zero if Runlane misses a target.
-"""
+"""`make bench-peers`: Runlane and other Python queues, taking turns on the same servers."""
 
 import argparse
 import asyncio
@@ -186,7 +183,7 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
         announce("Stopping")
 
 
-def main() -> int:
+def main() -> None:
     parser = _parser()
     options = parser.parse_args()
     has_defaults = options == parser.parse_args([])
@@ -200,10 +197,7 @@ def main() -> int:
         publishing.save("peers", asdict(results), is_complete=is_complete)
     if is_complete:
         docs.regenerate()
-    bounds = results.bounds()
-    print("\n".join(bound.line() for bound in bounds))
-    return 0 if all(bound.holds for bound in bounds) else 1
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    main()

@@ -88,10 +88,10 @@ class Registry(_Runlane):
 
     async def run(self, workload: Workload, jobs: int) -> Cost:
         load = registry.Load(BATCH, jobs)
-        measured = await registry.measure(self.platform, self.pool, self.client, load, self.targets)
+        cost = await registry.measure(self.platform, self.pool, self.client, load, self.targets)
         await wait_for_summaries(self.pool)
         await self._vacuum()
-        return measured.cost
+        return cost
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         return [(await latency.time_run(self.http, self.pool, self.targets[0]))[0] for _ in range(jobs)]

@@ -1,4 +1,4 @@
-"""The compared systems and workloads, the results, and Runlane's targets."""
+"""The compared systems and workloads, and the results."""
 
 import statistics
 from dataclasses import dataclass, field
@@ -7,7 +7,6 @@ from typing import Final, Self
 
 from benchmarks.cost import Cost
 from benchmarks.publishing import Document
-from benchmarks.report import Bound
 
 
 class System(StrEnum):
@@ -44,14 +43,6 @@ WORKLOAD_LABELS: Final = {
     Workload.EVENTS: "Writes, relay and consumer",
 }
 
-MIN_RATIOS: Final = (
-    (System.REGISTRY, System.PGQUEUER, Workload.EVENTS, 1.0),
-    (System.REGISTRY, System.PGQUEUER, Workload.WRITES, 0.6),
-    (System.WORK, System.PROCRASTINATE, Workload.EMPTY, 2.0),
-    (System.WORK, System.DBOS, Workload.EMPTY, 2.0),
-)
-"""The minimum throughput of a Runlane system relative to a peer with a workload."""
-MAX_WAL_KB: Final = 6.0
 
 HELD_JOBS: Final = 5
 """Jobs that are running when a worker is killed."""
@@ -85,21 +76,3 @@ class Comparison:
     def rate(self, system: System, workload: Workload) -> float:
         """Return the median jobs per second."""
         return statistics.median(cost.jobs_per_s for cost in self.costs(system, workload))
-
-    def bounds(self) -> list[Bound]:
-        """Return the targets that the measured parts cover."""
-        bounds = [
-            Bound(
-                f"{LABELS[own]} ÷ {LABELS[peer]}, {WORKLOAD_LABELS[workload].lower()}",
-                self.rate(own, workload) / self.rate(peer, workload),
-                limit,
-                True,
-                "×",
-            )
-            for own, peer, workload, limit in MIN_RATIOS
-            if self.costs(own, workload) and self.costs(peer, workload)
-        ]
-        if costs := self.costs(System.REGISTRY, Workload.EVENTS):
-            wal_kb = statistics.median(cost.wal_kb_per_job for cost in costs)
-            bounds.append(Bound(f"{LABELS[System.REGISTRY]}: WAL per job", wal_kb, MAX_WAL_KB, False, "KB"))
-        return bounds

@@ -5,7 +5,6 @@ from typing import Final
 
 from benchmarks.peers.model import LABELS, RECOVERY_LIMIT_S, WORKLOAD_LABELS, Comparison, System, Workload
 from benchmarks.publishing import Document, describe_origin, markdown_table
-from benchmarks.report import bounds_table
 
 _WIDTH: Final = 760
 _BARS_LEFT: Final = 160
@@ -49,7 +48,6 @@ def tables(document: Document) -> str:
     return "\n\n".join(
         [
             "![Jobs per second of each system and workload, as in the table below](../docs/images/peers.svg)",
-            bounds_table(results.bounds()),
             markdown_table(header, throughput),
             markdown_table(("System", "Idle latency, p50", "p99", "Recovery after a kill"), waits),
             f"{describe_origin(document)}\nVersions: {versions}.\nServers: {', '.join(results.servers)}.\n"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from runlane.cli.packages import PACKAGES
 from runlane.core.processes import python_argv
-from runlane.doctor.host import PACKAGES
 
 
 @pytest.mark.parametrize("unbuffered", [False, True])
@@ -21,7 +21,9 @@ def test_child_ignores_modules_in_working_directory(tmp_path: Path, unbuffered: 
 
 
 def test_only_python_argv_starts_interpreters(pytestconfig: pytest.Config) -> None:
-    sources = [path for package in PACKAGES for path in (pytestconfig.rootpath / package).rglob("*.py")]
+    sources = [
+        path for package in ("runlane", *PACKAGES) for path in (pytestconfig.rootpath / package).rglob("*.py")
+    ]
 
     users = [path for path in sources if "sys.executable" in path.read_text()]
 

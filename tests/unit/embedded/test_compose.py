@@ -115,7 +115,7 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
 def test_image_contains_every_package() -> None:
     copied = re.findall(r"^COPY ([\w/]+) \1$", (ROOT / "Dockerfile").read_text(), flags=re.MULTILINE)
 
-    assert {*("runlane", *PACKAGES), "sdk/runlane_sdk"} == set(copied)
+    assert {"runlane", *PACKAGES, "sdk/runlane_sdk"} == set(copied)
 
 
 def test_every_dependency_has_a_usable_condition(compose: Compose) -> None:

@@ -1,4 +1,4 @@
-"""The benchmarks' verdicts, and the documentation that is generated from their results."""
+"""The documentation that is generated from the benchmarks' results."""
 
 import json
 import shutil
@@ -14,7 +14,7 @@ from benchmarks.cost import Cost
 from benchmarks.peers import rendering
 from benchmarks.peers.model import Comparison, System, Workload
 from benchmarks.publishing import describe_commit
-from benchmarks.scaling import Point, Scaling
+from benchmarks.scaling import Point
 
 ORIGIN = {"date": "2026-12-01", "commit": "abc1234", "cores": 2, "machine": "x86_64", "python": "3.11.7"}
 
@@ -32,7 +32,6 @@ def comparison() -> Comparison:
         results.recovery_s[system] = None if system is System.WORK else 2.5
     results.rounds[System.REGISTRY][Workload.EVENTS] = [cost(10), cost(9_000), cost(1_000)]
     results.rounds[System.PGQUEUER] |= {Workload.WRITES: [cost(2_000)], Workload.EVENTS: [cost(800)]}
-    results.rounds[System.DBOS][Workload.EMPTY] = [cost(40)]
     return results
 
 
@@ -42,31 +41,17 @@ def test_generated_benchmark_docs_match_the_recorded_results() -> None:
     assert stale == [], "Run `make bench-docs`."
 
 
-def test_peer_targets_compare_the_medians_of_the_right_workloads() -> None:
-    bounds = comparison().bounds()
-
-    assert [bound.value for bound in bounds] == pytest.approx([1.25, 0.5, 1.0, 2.5, 5.0])
-    assert [bound.holds for bound in bounds] == [True, False, False, True, True]
-
-
 def test_peer_tables_and_chart_show_losses() -> None:
     document = json.loads(json.dumps({"origin": ORIGIN, **asdict(comparison())}))
 
     tables = rendering.tables(document)
     chart = ElementTree.fromstring(rendering.chart(document))  # noqa: S314
 
-    assert "| Runlane registry ÷ pgqueuer, equal writes | 0.50 × | ≥ 0.6, **missed** |" in tables
+    assert "| 1,000 | 10 / 9,000 / 1,000 |" in tables
     assert "| Runlane work queue | 5 ms | 9 ms | Over 40 s |" in tables
     texts = [element.text for element in chart.findall("{*}text")]
     start = texts.index("Equal writes: jobs per second")
     assert texts[start + 1 : start + 5] == ["pgqueuer", "2,000", "Runlane registry", "1,000"]
-
-
-@pytest.mark.parametrize("cpu_ms", [(3, 2, 2), (2, 3, 2), (2, 2, 3)])
-def test_run_sizes_are_compared_in_both_directions(cpu_ms: tuple[int, ...]) -> None:
-    curve = Scaling([Point("run_size", 10**n, 1, cost(cpu_ms=ms)) for n, ms in enumerate(cpu_ms)])
-
-    assert [bound.value for bound in curve.bounds()] == [pytest.approx(1.5)]
 
 
 def test_point_is_the_total_of_its_rounds() -> None:
