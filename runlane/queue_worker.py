@@ -21,7 +21,7 @@ from runlane.knowledge import worker as knowledge
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.settings import Settings
 from runlane.work import applications
-from runlane.work.claims import PLANNER_SETTINGS, find_lanes
+from runlane.work.claims import PLANNER_SETTINGS, find_queues
 from runlane.work.functions import WorkerFunctions
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
@@ -83,13 +83,13 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     Raises:
         Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.
     """
-    lanes = settings.work_lanes.replace(",", " ").split()
-    reserved = 0 if lanes and ClaimLane.EXTRACTION not in lanes else settings.work_extraction_slots
+    queues = settings.work_queues.replace(",", " ").split()
+    reserved = 0 if queues and ClaimLane.EXTRACTION not in queues else settings.work_extraction_slots
     slots = WorkerSlots.with_defaults(settings.work_slots, reserved)
     versions = _load_versions(settings, stop)
     application = await unless_stopped(anext(versions), stop)
     while not stop.is_set():
-        async with _serve(settings, application, slots, lanes, stop):
+        async with _serve(settings, application, slots, queues, stop):
             application = await anext(versions, None)
 
 
@@ -113,12 +113,12 @@ async def _load_versions(settings: Settings, stop: asyncio.Event) -> AsyncIterat
 
 
 async def _keep_registered(
-    pool: Pool, executor: WorkExecutor, program: Program, lanes: Sequence[str]
+    pool: Pool, executor: WorkExecutor, program: Program, queues: Sequence[str]
 ) -> None:
     while True:
         async with pool.acquire() as conn, conn.transaction():
-            await applications.register_kinds(conn, program.kinds, executor.worker, program.origin, lanes)
-            executor.add_lanes(await find_lanes(conn))
+            await applications.register_kinds(conn, program.kinds, executor.worker, program.origin, queues)
+            executor.add_queues(await find_queues(conn))
         await asyncio.sleep(applications.HEARTBEAT_INTERVAL.total_seconds())
 
 
@@ -127,13 +127,13 @@ async def _serve(
     settings: Settings,
     application: Program | None,
     slots: WorkerSlots,
-    lanes: Sequence[str],
+    queues: Sequence[str],
     stop: asyncio.Event,
 ) -> AsyncIterator[None]:
     """Run items while the block is open, and then drain."""
     programs = [built_in_program(), *filter(None, [application])]
-    if unused := set(lanes).difference(kind.lane for program in programs for kind in program.kinds):
-        log.warning("work_lanes_without_tasks", lanes=sorted(unused))
+    if unused := set(queues).difference(kind.queue for program in programs for kind in program.kinds):
+        log.warning("work_queues_without_tasks", queues=sorted(unused))
     pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
     function_pool = await open_pool(
         settings.database_system_url,
@@ -154,21 +154,21 @@ async def _serve(
         process_limits=settings.work_process_limits,
         max_prefetch=settings.work_max_prefetch,
         lock_fd=lock.enter_context(hold_lock(lock_folder, incarnation)),
-        lanes=lanes,
+        queues=queues,
     )
     recover = partial(watch_for_dead_workers, pool, lock_folder)
     try:
         if application:  # Another application may have taken a name since this one was loaded.
             async with pool.acquire() as conn, conn.transaction():
                 await applications.register_kinds(
-                    conn, application.kinds, incarnation, application.origin, lanes
+                    conn, application.kinds, incarnation, application.origin, queues
                 )
         async with WorkExecutor.open(pool, config) as executor:
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
-            loops = [asyncio.create_task(executor.claim_forever(lane)) for lane in ClaimLane]
+            loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
             loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
             if application:
-                renew = partial(_keep_registered, pool, executor, application, lanes)
+                renew = partial(_keep_registered, pool, executor, application, queues)
                 loops.append(asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient)))
             try:
                 with monitor_database(pool):

@@ -425,8 +425,8 @@ class Settings(BaseSettings):
         description="Application that owns those tasks. Defaults to the project's name in pyproject.toml, "
         "or else to each task's top-level package.",
     )
-    work_lanes: str = Field(
-        "", description="Comma-separated lanes that a queue worker serves. Empty for all."
+    work_queues: str = Field(
+        "", description="Comma-separated queues that a queue worker serves. Empty for all."
     )
     work_reload: bool = Field(False, description="Reload the tasks when their files change. For development.")
     work_app_dir: Path = Field(Path(), description="Directory from which those modules are imported and run.")

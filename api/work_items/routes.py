@@ -85,7 +85,7 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Count work items, grouped by kind, status and lane (named queue)."""
+    """Count work items, grouped by kind, status and queue."""
     found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
@@ -189,7 +189,7 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
             application=getattr(kind, "application", None),
             cron=kind.cron,
             on=list(kind.on),
-            lane=kind.lane,
+            queue=kind.queue,
             priority=kind.priority,
             lease_s=kind.lease.total_seconds(),
             timeout_s=defaults.for_kind(kind).timeout.total_seconds(),
@@ -203,7 +203,7 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
 def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mapping[str, object]) -> NewItem:
     return NewItem(
         kind=kind.name,
-        lane=kind.lane,
+        queue=kind.queue,
         priority=kind.priority if item.priority is None else item.priority,
         payload=payload,
         key=item.key,

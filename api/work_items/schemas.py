@@ -16,7 +16,7 @@ from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
-from runlane_sdk.kinds import KIND_NAME, LANE_NAME, PRIORITIES
+from runlane_sdk.kinds import KIND_NAME, PRIORITIES, QUEUE_NAME
 
 
 def _strip_prefix(value: object) -> object:
@@ -29,7 +29,7 @@ ItemId = Annotated[UUID, BeforeValidator(_strip_prefix, json_schema_input_type=_
 """An item's UUID, optionally in the specification's form `work_item:<uuid>`."""
 
 KindName = Annotated[str, Field(max_length=64, pattern=KIND_NAME)]
-LaneName = Annotated[str, Field(max_length=64, pattern=LANE_NAME)]
+QueueName = Annotated[str, Field(max_length=64, pattern=QUEUE_NAME)]
 ReasonName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_.]*$")]
 Text = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_KEY_LENGTH)]
 ItemIndex = Annotated[int, Field(ge=0, lt=MAX_ITEMS_PER_REQUEST, strict=True)]
@@ -40,7 +40,7 @@ class WorkQuery(PageQuery):
 
     status: WorkStatus | None = None
     kind: KindName | None = Field(None, description="Only items of this kind.")
-    lane: LaneName | None = Field(None, description="Only items in this named queue.")
+    queue: QueueName | None = Field(None, description="Only items in this named queue.")
     source: Text | None = Field(None, description="Only items with this source label.")
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
     since: Timestamp | None = Field(None, description="Only items enqueued at or after this time.")
@@ -48,7 +48,7 @@ class WorkQuery(PageQuery):
 
     @property
     def filters(self) -> ItemFilter:
-        selector = ItemSelector(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
+        selector = ItemSelector(status=self.status, kind=self.kind, queue=self.queue, source=self.source)
         return ItemFilter(selector, self.key, self.since, self.until)
 
 
@@ -65,13 +65,13 @@ class RetryWorkItemsRequest(ReasonRequest):
 
     ids: Annotated[list[ItemId], Field(max_length=CHUNK_SIZE)] | None = None
     kind: KindName | None = None
-    lane: LaneName | None = None
+    queue: QueueName | None = None
     source: Text | None = None
 
     @property
     def selector(self) -> ItemSelector:
         ids = None if self.ids is None else tuple(self.ids)
-        return ItemSelector(ids=ids, kind=self.kind, lane=self.lane, source=self.source)
+        return ItemSelector(ids=ids, kind=self.kind, queue=self.queue, source=self.source)
 
 
 class CancelWorkItemsRequest(RetryWorkItemsRequest):
@@ -157,7 +157,7 @@ class WorkItem(ResponseModel):
 
     id: UUID
     kind: str
-    lane: str
+    queue: str
     status: WorkStatus
     priority: int
     aged: int = Field(description="Priority levels gained by waiting, included in `priority`.")
@@ -252,9 +252,9 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of work items that have the same kind, status and lane (named queue)."""
+    """The number of work items that have the same kind, status and queue."""
 
-    lane: str
+    queue: str
     kind: str
     status: WorkStatus
     items: int
@@ -274,7 +274,7 @@ class WorkKindInfo(ResponseModel):
     application: str | None = Field(description="The owner of the kind, or null if it is built in.")
     cron: str | None
     on: list[str] = Field(description="The event types for which items are enqueued.")
-    lane: str
+    queue: str
     priority: int
     lease_s: float
     timeout_s: float

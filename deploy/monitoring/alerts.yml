@@ -116,9 +116,9 @@ groups:
   - name: runlane-work-queue
     rules:
       - alert: RunlaneWorkQueueDelayed
-        expr: max by (lane) (runlane_work_oldest_due_seconds) > 900
+        expr: max by (queue) (runlane_work_oldest_due_seconds) > 900
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A work item in the {{ $labels.lane }} lane has been due for more than 15 minutes."
+          summary: "A work item in the {{ $labels.queue }} queue has been due for more than 15 minutes."
           description: Check that a queue worker handles its kind, or add slots.

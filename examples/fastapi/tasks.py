@@ -9,7 +9,7 @@ def close_database() -> None:
     engine.dispose()
 
 
-@task(lane="emails", rate="5/minute", per="user_id", max_attempts=5)
+@task(queue="emails", rate="5/minute", per="user_id", max_attempts=5)
 def welcome(user_id: int) -> str:
     with Session() as session:
         return f"Welcome, {session.get_one(User, user_id).name}"

@@ -146,7 +146,7 @@ def export_app_options(
     directory: Path | None,
     python: str | None,
     *,
-    lanes: list[str] | None = None,
+    queues: list[str] | None = None,
     reload: bool = False,
 ) -> None:
     """Set the `RUNLANE_WORK_*` environment variables that tell workers where the user's task code is.
@@ -157,7 +157,7 @@ def export_app_options(
         "APPS": ",".join(apps or ()),
         "APP_DIR": directory,
         "PYTHON": python,
-        "LANES": ",".join(lanes or ()),
+        "QUEUES": ",".join(queues or ()),
         "RELOAD": reload,
     }
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})

@@ -23,7 +23,7 @@ from runlane.work.states import WorkStatus, WorkVerb, allows_sql
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
 
-# $1 workspace, $2 ids, $3 status, $4 kind, $5 lane, $6 source, $7 limit
+# $1 workspace, $2 ids, $3 status, $4 kind, $5 queue, $6 source, $7 limit
 _MATCHES_SELECTOR: Final = """
   w.workspace_id = $1 AND ($2::uuid[] IS NULL OR w.id = ANY($2)) AND ($3::text IS NULL OR w.status = $3)
   AND ($4::text IS NULL OR w.kind = $4) AND ($5::text IS NULL OR w.lane = $5)
@@ -176,14 +176,14 @@ def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, 
     Raises `Invalid` if the selector is empty, because it would match every work item.
     """
     if selector == ItemSelector():
-        detail = "The filter is empty. Select work items by id, kind, lane or source."
+        detail = "The filter is empty. Select work items by id, kind, queue or source."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
     return (
         workspace_id,
         selector.ids,
         selector.status,
         selector.kind,
-        selector.lane,
+        selector.queue,
         selector.source,
         CHUNK_SIZE,
     )

@@ -56,9 +56,9 @@ DELETE FROM work_kinds k WHERE k.live_until < statement_timestamp() AND EXISTS (
 
 
 async def register_kinds(
-    conn: Connection, kinds: Iterable[AnyKind], worker: str = "", origin: str = "", lanes: Sequence[str] = ()
+    conn: Connection, kinds: Iterable[AnyKind], worker: str = "", origin: str = "", queues: Sequence[str] = ()
 ) -> None:
-    """Record that a worker runs these kinds for the next `LIVE_FOR`, in `lanes` or else in all lanes.
+    """Record that a worker runs these kinds for the next `LIVE_FOR`, in `queues` or else in all queues.
 
     Kinds with a built-in name are skipped. `origin` identifies the modules, so that kinds that they no
     longer define can be removed.
@@ -68,6 +68,8 @@ async def register_kinds(
     """
     specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds if kind.name not in BUILT_IN]
     values = [json.loads(spec.model_dump_json()) for spec in specs]
+    for value in values:
+        value["lane"] = value.pop("queue")  # The key that the SQL function for enqueueing reads.
     await locks.lock(conn, _LOCK)
     if clash := await conn.fetchrow(_FIND_CLASH, values):
         name, owner, other = clash
@@ -77,7 +79,7 @@ async def register_kinds(
             "that application.",
             code="kind.application",
         )
-    await conn.execute(_REGISTER, values, worker, origin, lanes, LIVE_FOR)
+    await conn.execute(_REGISTER, values, worker, origin, queues, LIVE_FOR)
     await conn.execute(_REMOVE_REPLACED, worker, ACCEPTED_FOR)
 
 

@@ -5,8 +5,8 @@ Each slot goes to the workspace with the fewest running items. Ties go to the wo
 served least recently, and then to the oldest item. Tenants choose their own priorities, so a priority only
 orders the items of one workspace.
 
-There is one queue per lane and workspace. A single SQL statement reads the head of each queue, chooses the
-workspaces and reads their first items. It skips rows that other workers have locked.
+A single SQL statement reads each workspace's first item in each queue, chooses the workspaces and reads their
+first items. It skips rows that other workers have locked.
 
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
 slow worker can still complete the item until it is claimed again.
@@ -28,7 +28,7 @@ from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.kinds import eligible_lanes
+from runlane.work.kinds import eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import (
     GRACE,
@@ -119,7 +119,7 @@ _IS_DUE: Final = (
     f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 )
 
-# The first due item of the next workspace in lane `q.lane`. A skip scan passes over delayed items.
+# The first due item of the next workspace in queue `q.lane`. A skip scan passes over delayed items.
 # Index: work_items_runnable.
 _NEXT_HEAD: Final = f"""
 SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
@@ -184,7 +184,7 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
     (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
   SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $9::boolean FROM claimed
 )
-SELECT c.*, d.payload, d.provenance, d.progress
+SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
 FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.place, c.recency, c.run_after, c.id
@@ -208,28 +208,33 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
     if request.limits:
         request = await limits.lock_limited_kinds(conn, request)
     claimed: list[ClaimedItem] = []
-    for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
-        rows = await _recover_or_claim(conn, request, lane, MAX_RECOVERED_PER_CLAIM)
+    for claim_lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
+        rows = await _recover_or_claim(conn, request, claim_lane, MAX_RECOVERED_PER_CLAIM)
         if rows and rows[0]["status"] != WorkStatus.RUNNING:
             await outbox.insert(conn, [_recovery_event(row) for row in rows])
             await conn.execute(NOTIFY_WORKERS)
-            rows = await _recover_or_claim(conn, request, lane, 0)
+            rows = await _recover_or_claim(conn, request, claim_lane, 0)
         claimed += [query.to_row(row, ClaimedItem) for row in rows]
     return claimed
 
 
 async def _recover_or_claim(
-    conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
+    conn: Connection, request: WorkClaimRequest, claim_lane: str, max_recovered: int
 ) -> list[Record]:
     """Recover work items whose leases have expired or, if there are none, claim new items for a worker.
 
-    Recovery requeues or fails up to `max_recovered` items; pass 0 to skip it. `lane` is the group of worker
-    slots to fill: `extraction` or `general`. Returns the rows of the recovered or claimed items.
+    Recovery requeues or fails up to `max_recovered` items; pass 0 to skip it. Returns the rows of the
+    recovered or claimed items.
     """
-    limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
+    limit = max(0, min(request.capacity[claim_lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())
     values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
-    arguments = (*values, eligible_lanes(lane, request.lanes), request.is_prefetch, request.recent_workspaces)
+    arguments = (
+        *values,
+        eligible_queues(claim_lane, request.queues),
+        request.is_prefetch,
+        request.recent_workspaces,
+    )
     if request.limits:
         return await conn.fetch(_CLAIM_WITH_LIMITS, *arguments, request.limits)
     return await conn.fetch(_CLAIM, *arguments)
@@ -248,7 +253,7 @@ AND ($4 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND NOT (
     SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """
 
-# Leases of all lanes count, because every claim recovers them all. The limits on `run_after` let a skip scan
+# Leases of all queues count, because every claim recovers them all. The limits on `run_after` let a skip scan
 # of work_items_runnable pass over each queue's delayed items.
 _NEXT_DUE_TEMPLATE: Final = f"""
 SELECT CASE
@@ -271,28 +276,27 @@ _NEXT_DUE_WITH_LIMITS: Final = f"WITH {limits.USAGE.format(rules='$6')}" + _NEXT
 async def time_until_due(
     conn: Connection,
     worker: str,
-    lane: str,
+    claim_lane: str,
     kinds: Sequence[str],
     *,
     horizon: timedelta,
-    lanes: Sequence[str] = tuple(ClaimLane),
+    queues: Sequence[str] = tuple(ClaimLane),
     rules: Sequence[Mapping[str, object]] = (),
 ) -> timedelta | None:
     """Return the time until this worker can next claim a work item, or None if no item is expected.
 
-    `lane` is the group of worker slots to fill: `extraction` or `general`. The result is zero or negative if
-    an item is due now, although another worker may claim it first. Items that are delayed by more than
-    `horizon` are ignored, so that the cost does not grow with their number.
+    The result is zero or negative if an item is due now, although another worker may claim it first. Items
+    that are delayed by more than `horizon` are ignored, so that the cost does not grow with their number.
     """
-    values = (eligible_lanes(lane, lanes), list(kinds), GRACE, worker, horizon)
+    values = (eligible_queues(claim_lane, queues), list(kinds), GRACE, worker, horizon)
     due: timedelta | None = await (
         conn.fetchval(_NEXT_DUE_WITH_LIMITS, *values, rules) if rules else conn.fetchval(_NEXT_DUE, *values)
     )
     return due
 
 
-# Reads one entry of work_items_runnable per lane.
-_LANES: Final = f"""
+# Reads one entry of work_items_runnable per queue.
+_QUEUES: Final = f"""
 WITH RECURSIVE lanes AS (
   SELECT '' AS lane
   UNION ALL
@@ -303,6 +307,6 @@ SELECT lane FROM lanes WHERE lane <> ''
 """
 
 
-async def find_lanes(conn: Connection) -> list[str]:
-    """Return the lanes that have runnable items."""
-    return await query.fetch_values(conn, _LANES)
+async def find_queues(conn: Connection) -> list[str]:
+    """Return the queues that have runnable items."""
+    return await query.fetch_values(conn, _QUEUES)

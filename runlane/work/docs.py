@@ -18,7 +18,7 @@ def render_kinds() -> str:
         "# Work kinds",
         "These kinds are built in. An application can add kinds or replace their handlers, as\n"
         "[Work queue](../guides/work-queue.md) describes. Higher priorities are claimed first.",
-        "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
+        "\n".join(["| kind | queue | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
         "## Payloads",
         *(_render_payload(kind) for kind in BUILT_IN_KINDS),
@@ -31,7 +31,7 @@ def _render_row(kind: WorkKind[Payload], defaults: AttemptLimits) -> str:
     suffix = " by default" if kind.timeout is None else ""
     attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} by default"
     return (
-        f"| `{kind.name}` | {kind.lane} | {kind.priority} | {_format_duration(kind.lease)} "
+        f"| `{kind.name}` | {kind.queue} | {kind.priority} | {_format_duration(kind.lease)} "
         f"| {_format_duration(limits.timeout)}{suffix} | {attempts} |"
     )
 

@@ -110,7 +110,7 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
     after = [_dependency_identity(items, index, dep) for dep in item.after]
     run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
     return hash_body(
-        [item.kind, item.lane, item.priority, item.source, run_after, sorted(after), item.payload]
+        [item.kind, item.queue, item.priority, item.source, run_after, sorted(after), item.payload]
     )
 
 
@@ -351,7 +351,7 @@ async def _insert_items(
         workspace_id,
         ids,
         [item.kind for item in items],
-        [item.lane for item in items],
+        [item.queue for item in items],
         [item.priority for item in items],
         # Encoding an array costs time for each element, and `unnest` pads an empty one with nulls.
         *(column if any(column) else [] for column in optional_columns),

@@ -20,12 +20,12 @@ EXTRACTION_SLOTS: Final = 3
 MAX_PREFETCH: Final = 256
 
 
-def eligible_lanes(lane: str, served: Sequence[str]) -> list[str]:
-    """Return those of a worker's lanes (named queues) that one group of its slots can run.
+def eligible_queues(claim_lane: str, served: Sequence[str]) -> list[str]:
+    """Return those of a worker's queues that a claim lane serves.
 
-    If `lane` is `general`, the slots run all of them. If it is `extraction`, they run only that lane.
+    `general` serves all of them, and `extraction` only the queue of that name.
     """
-    return [each for each in served if lane in (ClaimLane.GENERAL, each)]
+    return [each for each in served if claim_lane in (ClaimLane.GENERAL, each)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +65,13 @@ UPGRADE_INGEST_MODE: Final = WorkKind(name="upgrade_ingest_mode", payload=payloa
 # Evidence
 RENDER_DOC: Final = WorkKind(name="render_doc", payload=payloads.Document, priority=10)
 
-# Extraction. Validating and committing stay in the general lane: they already have a higher priority and also
-# serve metadata ingestion, so a burst of them would fill the reserved slots.
+# Extraction. Validating and committing stay in the general queue: they already have a higher priority and
+# also serve metadata ingestion, so a burst of them would fill the reserved slots.
 PLAN_EXTRACTION: Final = WorkKind(
-    name="plan_extraction", payload=payloads.Revision, lane=ClaimLane.EXTRACTION
+    name="plan_extraction", payload=payloads.Revision, queue=ClaimLane.EXTRACTION
 )
 EXTRACT_ASSERTIONS: Final = WorkKind(
-    name="extract_assertions", payload=payloads.PlannedNode, lane=ClaimLane.EXTRACTION
+    name="extract_assertions", payload=payloads.PlannedNode, queue=ClaimLane.EXTRACTION
 )
 VALIDATE_ARTIFACTS: Final = WorkKind(name="validate_artifacts", payload=payloads.ArtifactBundle, priority=8)
 COMMIT_ARTIFACTS: Final = WorkKind(name="commit_artifacts", payload=payloads.ArtifactBundle, priority=8)

@@ -25,7 +25,8 @@ WITH live AS (
   UNION ALL
   SELECT lane, aged, NULL FROM work_items w WHERE {RUNNING_WORK}
 )
-SELECT lane, count(*) FILTER (WHERE waited >= '0') AS due, count(*) FILTER (WHERE waited < '0') AS delayed,
+SELECT lane AS queue,
+  count(*) FILTER (WHERE waited >= '0') AS due, count(*) FILTER (WHERE waited < '0') AS delayed,
   count(*) FILTER (WHERE waited IS NULL) AS running, count(*) FILTER (WHERE aged > 0) AS aged,
   extract(epoch FROM greatest(max(waited), '0'))::float8 AS oldest_due_seconds
 FROM live GROUP BY lane
@@ -35,13 +36,13 @@ FROM live GROUP BY lane
 async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
     """Return Prometheus gauges for unfinished work items, such as the number that are due or running.
 
-    Each gauge has a `lane` label, which names the items' queue.
+    Each gauge has a `queue` label.
     """
-    rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
+    rows = {row["queue"]: row for row in await conn.fetch(_COUNTS)}
     gauges = []
     for name, description in _HELP.items():
-        gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["lane"])
-        for lane in sorted({*ClaimLane, *rows}):
-            gauge.add_metric([lane], rows[lane][name] if lane in rows else 0)
+        gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["queue"])
+        for queue in sorted({*ClaimLane, *rows}):
+            gauge.add_metric([queue], rows[queue][name] if queue in rows else 0)
         gauges.append(gauge)
     return gauges

@@ -44,7 +44,7 @@ class NewItem:
     """An item to enqueue."""
 
     kind: str
-    lane: str
+    queue: str
     priority: int
     payload: str  # JSON that the registry has validated.
     key: str | None = None  # Idempotency key.
@@ -71,11 +71,11 @@ class WorkClaimRequest:
     """A queue worker's request to claim work items."""
 
     worker: str
-    capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
+    capacity: Mapping[str, int]  # Free slots by claim lane. `general` slots accept any queue.
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
     is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
     recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
-    lanes: Sequence[str] = tuple(ClaimLane)  # The lanes that the worker serves.
+    queues: Sequence[str] = tuple(ClaimLane)  # The queues that the worker serves.
     limits: Sequence[Mapping[str, object]] = ()  # From `runlane.work.limits.build_rules`.
 
 
@@ -96,7 +96,7 @@ class ClaimedItem:
     id: UUID
     lease_token: UUID
     kind: str
-    lane: str
+    queue: str
     priority: int
     payload: Mapping[str, object]
     provenance: Mapping[str, object]
@@ -213,17 +213,17 @@ class ItemSelector:
     ids: tuple[UUID, ...] | None = None
     status: WorkStatus | None = None
     kind: str | None = None
-    lane: str | None = None
+    queue: str | None = None
     source: str | None = None
 
 
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build a work item to enqueue. Its priority and class (lane) are taken from `kind`."""
+    """Build a work item to enqueue. Its priority and queue are taken from `kind`."""
     text = validate_payload(kind, kind.dump(payload))
     return NewItem(
-        kind.name, kind.lane, kind.priority, text, key, source, limit_key=get_limit_key(kind, text)
+        kind.name, kind.queue, kind.priority, text, key, source, limit_key=get_limit_key(kind, text)
     )
 
 

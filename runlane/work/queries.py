@@ -62,7 +62,7 @@ class WorkItemRow:
 
     id: UUID
     kind: str
-    lane: str
+    queue: str
     status: WorkStatus
     priority: int
     aged: int
@@ -117,7 +117,7 @@ class WorkItemDetailRow(WorkItemRow):
 
 @dataclass(frozen=True, slots=True)
 class WorkCountRow:
-    lane: str
+    queue: str
     kind: str
     status: WorkStatus
     items: int
@@ -175,20 +175,27 @@ _HAS_WORKER: Final = exists().where(
 )
 _WARNING: Final = case(
     ((work_items.c.status != WorkStatus.RUNNABLE) | query.any_of(work_items.c.kind, list(BUILT_IN)), None),
-    (~_HAS_WORKER, "No running worker has this task and serves its lane. Start one with --app."),
+    (~_HAS_WORKER, "No running worker has this task and serves its queue. Start one with --app."),
     (
         ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
         "No running worker can parse this payload; see the last error. Deploy code that can, or cancel it.",
     ),
 )
 _SELECT: Final = select(
-    *query.columns(work_items, WorkItemRow, attempts=_ATTEMPTS, last_error=_LAST_ERROR, warning=_WARNING)
+    *query.columns(
+        work_items,
+        WorkItemRow,
+        queue=work_items.c.lane,
+        attempts=_ATTEMPTS,
+        last_error=_LAST_ERROR,
+        warning=_WARNING,
+    )
 )
 
 
 # Indexes: work_items_ended, which is read without the table, and work_items_list.
 _COUNTS: Final = f"""
-SELECT lane, kind, status, count(*) AS items, 0 AS due FROM work_items
+SELECT lane AS queue, kind, status, count(*) AS items, 0 AS due FROM work_items
 WHERE workspace_id = $1 AND ended_at IS NOT NULL GROUP BY lane, kind, status
 UNION ALL
 SELECT lane, kind, status, count(*),
@@ -197,12 +204,12 @@ FROM work_items
 WHERE workspace_id = $1
   AND status IN ({", ".join(f"'{status}'" for status in WorkStatus if status not in ENDED)})
 GROUP BY lane, kind, status
-ORDER BY lane, kind, status
+ORDER BY queue, kind, status
 """
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count a workspace's work items, grouped by kind, status and lane.
+    """Count a workspace's work items, grouped by kind, status and queue.
 
     The counts are exact, so the query gets slower as finished items accumulate.
     """
@@ -215,7 +222,7 @@ async def list_items(
     """Return a page of the workspace's work items that match `filters`."""
     # Uses the primary key or the index work_items_list, work_items_source or work_items_key.
     item, selector = work_items.c, filters.selector
-    equal = {"kind": selector.kind, "lane": selector.lane, "source": selector.source, "key": filters.key}
+    equal = {"kind": selector.kind, "lane": selector.queue, "source": selector.source, "key": filters.key}
     conditions = [item[name] == value for name, value in equal.items() if value is not None]
     if selector.ids is not None:
         conditions.append(query.any_of(item.id, selector.ids))

@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 from sqlalchemy import Text, any_, bindparam, func, select
 from sqlalchemy.dialects.postgresql import ARRAY
 
@@ -45,6 +45,7 @@ _SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("na
 class RegisteredKind(KindSpec):
     """The current version of an application's kind. It also accepts the payloads of the other versions."""
 
+    queue: str = Field(validation_alias="lane")  # The database's name for it.
     other_schemas: tuple[dict[str, Any], ...] = ()
 
 

@@ -120,7 +120,7 @@ async def enqueue_for_events(conn: Connection, events: Sequence[BusEvent]) -> No
 def _build_item(kind: KindSpec, payload: object, source: str) -> NewItem:
     text = encode_json(payload)
     return NewItem(
-        kind.name, kind.lane, kind.priority, text, source=source, limit_key=get_limit_key(kind, text)
+        kind.name, kind.queue, kind.priority, text, source=source, limit_key=get_limit_key(kind, text)
     )
 
 

@@ -1,4 +1,4 @@
-"""The definitions of kinds of work item: each kind's payload type, class (lane), priority and limits."""
+"""The definitions of kinds of work item: each kind's payload type, queue, priority and limits."""
 
 import json
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ PRIORITIES: Final = range(-1_000, 1_001)
 ATTEMPTS: Final = range(1, 21)
 TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
 KIND_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
-LANE_NAME: Final = r"^[a-z][a-z0-9_-]{0,63}$"
+QUEUE_NAME: Final = r"^[a-z][a-z0-9_-]{0,63}$"
 
 
 class Payload(BaseModel):
@@ -50,7 +50,7 @@ PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
 
 class ClaimLane(StrEnum):
-    """The built-in lanes (named queues). Each has its own group of worker slots."""
+    """A group of a worker's slots, named after a built-in queue. `general` slots serve every queue."""
 
     EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
     GENERAL = "general"
@@ -58,7 +58,7 @@ class ClaimLane(StrEnum):
 
 class _KindSettings(Payload):
     name: str = Field(pattern=KIND_NAME)
-    lane: str = Field(pattern=LANE_NAME)
+    queue: str = Field(pattern=QUEUE_NAME)
     priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
     lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
     timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
@@ -102,7 +102,7 @@ class WorkKind(Generic[PayloadT_co]):
 
     name: str
     payload: type[PayloadT_co]
-    lane: str = ClaimLane.GENERAL
+    queue: str = ClaimLane.GENERAL
     """The named queue in which items wait."""
     priority: int = DEFAULT_PRIORITY
     """Higher priorities are claimed first within a workspace."""

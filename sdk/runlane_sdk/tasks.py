@@ -45,7 +45,7 @@ class KindOptions(TypedDict, total=False):
     """The options of the `@task` decorator; see `WorkKind`. `name` defaults to the function's name."""
 
     name: str
-    lane: str
+    queue: str
     priority: int
     lease: timedelta
     timeout: timedelta

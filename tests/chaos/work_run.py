@@ -74,7 +74,7 @@ class WorkPlan:
             payload = SleepPayload(folder=str(folder), seconds=seconds, is_blocking=index % 2 == 0)
             items.append(
                 NewItem(
-                    SLEEP.name, SLEEP.lane, -index // _GROUP, payload.model_dump_json(), after=tuple(after)
+                    SLEEP.name, SLEEP.queue, -index // _GROUP, payload.model_dump_json(), after=tuple(after)
                 )
             )
         return items

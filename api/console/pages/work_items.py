@@ -61,7 +61,7 @@ async def list_items(context: Context) -> View:
         bulk=["/work-items/retry"],
         bulk_all=with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all"),
     )
-    filters = Filters(WorkQuery, ["kind", "source", "status", "lane"])
+    filters = Filters(WorkQuery, ["kind", "source", "status", "queue"])
     filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
     return View("Work items", [filters, table, Pager(found.next)])
 
@@ -71,7 +71,7 @@ async def show_item(context: Context, item_id: UUID) -> View:
     item = await rest.get_work_item(context.access, item_id)
     facts = {
         "Reason": item.reason,
-        "Lane": item.lane,
+        "Queue": item.queue,
         "Priority": item.priority,
         "Source": item.source,
         "Idempotency key": item.key,

@@ -80,8 +80,8 @@ def queue(
     apps: Apps = None,
     app_dir: AppDir = None,
     python: AppPython = None,
-    lanes: Annotated[
-        list[str] | None, typer.Option("--lane", help="Serve only this lane (named queue). Repeatable.")
+    queues: Annotated[
+        list[str] | None, typer.Option("--queue", help="Serve only this queue. Repeatable.")
     ] = None,
     reload: Reload = False,
 ) -> None:
@@ -90,7 +90,7 @@ def queue(
     from runlane.queue_worker import run_queue_worker
     from runlane.settings import Settings
 
-    export_app_options(apps, app_dir, python, lanes=lanes, reload=reload)
+    export_app_options(apps, app_dir, python, queues=queues, reload=reload)
     if not Settings.load().database_system_url:
         adopt_running_stack(state_dir())
     _run("queue", run_queue_worker)

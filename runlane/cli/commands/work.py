@@ -33,7 +33,7 @@ MAX_BULK_SIZE: Final = 1_000
 """Maximum number of items that the API changes in one bulk request."""
 
 COLUMNS = (
-    Column("ID", "id"), Column("KIND", "kind"), Column("LANE", "lane"), Column("STATUS", "status"),
+    Column("ID", "id"), Column("KIND", "kind"), Column("QUEUE", "queue"), Column("STATUS", "status"),
     Column("PRIORITY", "priority"), Column("ATTEMPTS", "attempts"), Column("SOURCE", "source"),
     Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
     Column("ERROR", "last_error", first_line_only=True),
@@ -59,11 +59,11 @@ SECTIONS = {
 }  # fmt: skip
 ENQUEUED = (Column("ID", "id"), Column("STATUS", "status"), Column("NEW", "is_new"))
 COUNTS = (
-    Column("LANE", "lane"), Column("KIND", "kind"), Column("STATUS", "status"), Column("ITEMS", "items"),
+    Column("QUEUE", "queue"), Column("KIND", "kind"), Column("STATUS", "status"), Column("ITEMS", "items"),
     Column("DUE", "due"),
 )  # fmt: skip
 KINDS = (
-    Column("KIND", "name"), Column("LANE", "lane"), Column("PRIORITY", "priority"),
+    Column("KIND", "name"), Column("QUEUE", "queue"), Column("PRIORITY", "priority"),
     Column("LEASE (s)", "lease_s"), Column("LIMIT (s)", "timeout_s"), Column("ATTEMPTS", "max_attempts"),
 )  # fmt: skip
 DEAD_LETTER_COLUMNS = (
@@ -74,7 +74,7 @@ DEAD_LETTER_COLUMNS = (
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
-LaneName = Annotated[str | None, typer.Option("--lane", help="Filter by lane (named queue).")]
+QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
 Source = Annotated[str | None, typer.Option("--source", help="Filter by source.")]
 POLL_INTERVAL_S: Final = 0.5
 
@@ -86,7 +86,7 @@ def list_items(
         typer.Option("--status", help="One of: pending, runnable, running, done, failed or cancelled."),
     ] = None,
     kind: KindName = None,
-    lane: LaneName = None,
+    queue: QueueName = None,
     source: Source = None,
     key: Annotated[str | None, typer.Option("--key", help="Filter by deduplication key.")] = None,
     since: Annotated[str | None, typer.Option("--since", help="Earliest enqueue time (ISO 8601).")] = None,
@@ -97,7 +97,7 @@ def list_items(
 ) -> None:
     """List work items, newest first."""
     query = without_none(
-        status=status, kind=kind, lane=lane, source=source, key=key, since=since, until=until
+        status=status, kind=kind, queue=queue, source=source, key=key, since=since, until=until
     )
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
@@ -177,7 +177,7 @@ def enqueue(
 def retry(
     items: Ids = None,
     kind: KindName = None,
-    lane: LaneName = None,
+    queue: QueueName = None,
     source: Source = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
@@ -186,7 +186,7 @@ def retry(
 
     One call retries at most 1,000 items, oldest first.
     """
-    filters = without_none(kind=kind, lane=lane, source=source)
+    filters = without_none(kind=kind, queue=queue, source=source)
     _require_selection(items, filters)
     with open_client() as client:
         if items is not None and len(items) == 1 and not filters:
@@ -201,7 +201,7 @@ def retry(
 def cancel(
     items: Ids = None,
     kind: KindName = None,
-    lane: LaneName = None,
+    queue: QueueName = None,
     source: Source = None,
     status: Annotated[
         str | None, typer.Option("--status", help="One of: pending, runnable or running.")
@@ -214,7 +214,7 @@ def cancel(
 
     One call cancels at most 1,000 items, oldest first.
     """
-    filters = without_none(kind=kind, lane=lane, source=source, status=status)
+    filters = without_none(kind=kind, queue=queue, source=source, status=status)
     _require_selection(items, filters)
     with open_client() as client:
         if items is not None and len(items) == 1 and not filters:
@@ -232,10 +232,9 @@ def cancel(
 
 @app.command("counts")
 def counts(as_json: JsonFlag = False) -> None:
-    """Count work items (background tasks) by kind, status and lane.
+    """Count work items (background tasks) by kind, status and queue.
 
-    The lane is the queue that an item waits in, such as `general`. The DUE column counts the items
-    that can run now.
+    The DUE column counts the items that can run now.
     """
     print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
 

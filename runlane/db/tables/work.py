@@ -21,7 +21,7 @@ work_items = table(
     workspace_id(),
     required("id", sa.Uuid, default="uuidv7()"),
     required("kind", sa.Text),
-    required("lane", sa.Text),
+    required("lane", sa.Text),  # The name of the item's queue.
     required("status", sa.Text),
     required("priority", sa.Integer),
     nullable("key", sa.Text),  # Idempotency key.
@@ -144,7 +144,7 @@ work_kinds = table(
     required("registered_at", Timestamp),
     required("worker", sa.Text),
     required("origin", sa.Text),  # The application's name or directory, and its modules.
-    required("lanes", ARRAY(sa.Text)),  # The lanes that the worker serves, or empty for all.
+    required("lanes", ARRAY(sa.Text)),  # The queues that the worker serves, or empty for all.
     required("live_until", Timestamp),
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
     sa.PrimaryKeyConstraint("name", "worker"),

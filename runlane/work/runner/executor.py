@@ -113,16 +113,15 @@ class WorkerSlots:
         """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
-    def capacity(self, lane: str, extracting: int, others: int) -> int:
-        """Return how many more work items the worker may claim for one of its two groups of slots.
+    def capacity(self, claim_lane: str, extracting: int, others: int) -> int:
+        """Return how many more work items the worker may claim for a claim lane.
 
-        `lane` is `extraction` for the slots that are reserved for extracting facts from documents, or
-        `general` for the rest. `extracting` is the number of running extraction items, and `others` the
-        number of other running items.
+        `extracting` is the number of running extraction items, and `others` the number of other running
+        items.
         """
         reserved = max(0, self.extraction - extracting)
         free = max(0, self.total - extracting - others)
-        return min(reserved, free) if lane == ClaimLane.EXTRACTION else max(0, free - reserved)
+        return min(reserved, free) if claim_lane == ClaimLane.EXTRACTION else max(0, free - reserved)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +142,7 @@ class ExecutorConfig:
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
     lock_fd: int | None = None  # Inherited by handler processes; see `runlane.work.runner.liveness`.
-    lanes: Sequence[str] = ()  # The only lanes to serve. Empty for all.
+    queues: Sequence[str] = ()  # The only queues to serve. Empty for all.
 
 
 class WorkExecutor:
@@ -161,12 +160,14 @@ class WorkExecutor:
             processes = ProcessPool(program, config.process_limits, self.notifier.notify, config.lock_fd)
             for kind in program.kinds:
                 self._kinds[kind.name], self._processes[kind.name] = kind, processes
-        self._lanes = list(set(config.lanes) or {*ClaimLane, *(kind.lane for kind in self._kinds.values())})
+        self._queues = list(
+            set(config.queues) or {*ClaimLane, *(kind.queue for kind in self._kinds.values())}
+        )
         self._rules = build_rules(self._kinds.values())
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
         self._waiting = WaitingItems(self._release_overdue)  # Of those, the items that wait for a slot,
         self._busy: set[InFlightItem] = set()  # and the items that are in a slot.
-        self._slots: dict[asyncio.Task[None], str] = {}  # The lane of each occupied slot.
+        self._slots: dict[asyncio.Task[None], str] = {}  # The queue of each occupied slot.
         self._prefetch = PrefetchLimit(config.max_prefetch)
         self._replies: dict[InFlightItem, set[asyncio.Task[None]]] = {}
         self._claiming = asyncio.Lock()
@@ -203,10 +204,10 @@ class WorkExecutor:
         """
         return [name for name, processes in self._processes.items() if processes.is_available]
 
-    def add_lanes(self, lanes: Iterable[str]) -> None:
-        """Also serve lanes that other versions of the tasks use, unless the worker is limited to some."""
-        if not self._config.lanes and (new := set(lanes).difference(self._lanes)):
-            self._lanes += new
+    def add_queues(self, queues: Iterable[str]) -> None:
+        """Also serve queues that other versions of the tasks use, unless the worker is limited to some."""
+        if not self._config.queues and (new := set(queues).difference(self._queues)):
+            self._queues += new
             self.notifier.notify()
 
     @property
@@ -214,88 +215,89 @@ class WorkExecutor:
         """The number of work items that this worker is running at the moment."""
         return len(self._slots)
 
-    def capacity(self, lane: str) -> int:
-        """Return how many more work items this worker may claim now.
-
-        `lane` selects a group of worker slots: `extraction` (reserved for extracting facts from documents) or
-        `general` (the rest).
-        """
+    def capacity(self, claim_lane: str) -> int:
+        """Return how many more work items this worker may claim now for a claim lane."""
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
-        if lane == ClaimLane.EXTRACTION:
-            return self._free_slots(lane)
+        if claim_lane == ClaimLane.EXTRACTION:
+            return self._free_slots(claim_lane)
         prefetch = self._prefetch.items
         # Waiting for more free capacity lets each claim fetch more items.
         if len(self._waiting) > prefetch // 2:
             return 0
-        return self._free_slots(lane) + prefetch - len(self._waiting)
+        return self._free_slots(claim_lane) + prefetch - len(self._waiting)
 
-    def _free_slots(self, lane: str) -> int:
+    def _free_slots(self, claim_lane: str) -> int:
         extracting = sum(each == ClaimLane.EXTRACTION for each in self._slots.values())
-        return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
+        return self._config.slots.capacity(claim_lane, extracting, len(self._slots) - extracting)
 
-    async def claim_forever(self, lane: str) -> None:
-        """Fill the slots of `lane` with due items until cancelled.
+    async def claim_forever(self, claim_lane: str) -> None:
+        """Fill the slots of `claim_lane` with due items until cancelled.
 
-        Errors are retried. If they persist, the readiness probe reports `claims_<lane>.stalled`.
+        Errors are retried. If they persist, the readiness probe reports `claims_<claim_lane>.stalled`.
         """
-        name = f"claims_{lane}"
+        name = f"claims_{claim_lane}"
         with health.expect_progress(name), self.notifier.subscribe() as wakeup:
             await run_supervised(
                 name,
-                partial(self._run_claim_loop, lane, name, wakeup),
+                partial(self._run_claim_loop, claim_lane, name, wakeup),
                 backoff=Backoff(MIN_CHECK_INTERVAL, MAX_CLAIM_RETRY_DELAY),
                 is_transient=lambda error: isinstance(error, DRIVER_ERRORS),
             )
 
-    async def _run_claim_loop(self, lane: str, name: str, wakeup: asyncio.Event) -> None:
+    async def _run_claim_loop(self, claim_lane: str, name: str, wakeup: asyncio.Event) -> None:
         has_backlog = False  # Saves the query for the due time while claims keep finding items.
         while True:
             wakeup.clear()
-            if not self.capacity(lane):
+            if not self.capacity(claim_lane):
                 await pause(CHECK_INTERVAL, wakeup)
             else:
-                delay = timedelta(0) if has_backlog else await self._time_until_due(lane)
-                has_backlog = delay <= timedelta(0) and await self.claim(lane) > 0
+                delay = timedelta(0) if has_backlog else await self._time_until_due(claim_lane)
+                has_backlog = delay <= timedelta(0) and await self.claim(claim_lane) > 0
                 if not has_backlog:
                     await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
                     await pause(delay - MIN_CHECK_INTERVAL, wakeup)
             health.report_progress(name)
 
-    async def _time_until_due(self, lane: str) -> timedelta:
+    async def _time_until_due(self, claim_lane: str) -> timedelta:
         async with self._pool.acquire() as conn:
             due = await time_until_due(
                 conn,
                 self.worker,
-                lane,
+                claim_lane,
                 self.kinds,
                 horizon=CHECK_INTERVAL,
-                lanes=self._lanes,
+                queues=self._queues,
                 rules=self._rules,
             )
         return CHECK_INTERVAL if due is None else min(due, CHECK_INTERVAL)
 
-    async def claim(self, lane: str) -> int:
-        """Claim and start work items to fill this worker's free slots, and return how many were claimed.
+    async def claim(self, claim_lane: str) -> int:
+        """Claim and start work items to fill a claim lane's free slots, and return how many were claimed.
 
-        `lane` selects the group of slots: `extraction` or `general`. Claimed items run even if the caller is
-        cancelled.
+        Claimed items run even if the caller is cancelled.
 
         Raises:
             OSError, asyncpg.PostgresError: The database is unavailable.
         """
-        return await asyncio.shield(self._spawn(self._claim(lane)))
+        return await asyncio.shield(self._spawn(self._claim(claim_lane)))
 
-    async def _claim(self, lane: str) -> int:
+    async def _claim(self, claim_lane: str) -> int:
         try:
             async with self._claiming:
-                if not (capacity := self.capacity(lane)):
+                if not (capacity := self.capacity(claim_lane)):
                     return 0
                 leases = {name: self._kinds[name].lease for name in self.kinds}
-                is_prefetch = capacity > self._free_slots(lane) or bool(self._waiting)
+                is_prefetch = capacity > self._free_slots(claim_lane) or bool(self._waiting)
                 recent = self._waiting.recent_workspaces
                 request = WorkClaimRequest(
-                    self.worker, {lane: capacity}, leases, is_prefetch, recent, self._lanes, self._rules
+                    self.worker,
+                    {claim_lane: capacity},
+                    leases,
+                    is_prefetch,
+                    recent,
+                    self._queues,
+                    self._rules,
                 )
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
@@ -330,7 +332,7 @@ class WorkExecutor:
         while self._waiting and (item := self._take_startable()):
             self._busy.add(item)
             slot = self._spawn(self._run_slot(item))
-            self._slots[slot] = item.claimed.lane
+            self._slots[slot] = item.claimed.queue
             slot.add_done_callback(self._free_slot)
         self._waiting.schedule_expiry()
 
@@ -338,7 +340,7 @@ class WorkExecutor:
         if self._free_slots(ClaimLane.GENERAL):
             return self._waiting.take_first(lambda _: True)
         if self._free_slots(ClaimLane.EXTRACTION):
-            return self._waiting.take_first(lambda item: item.claimed.lane == ClaimLane.EXTRACTION)
+            return self._waiting.take_first(lambda item: item.claimed.queue == ClaimLane.EXTRACTION)
         return None
 
     def _free_slot(self, slot: asyncio.Task[None]) -> None:
@@ -435,14 +437,14 @@ class WorkExecutor:
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
         """Take work items from the waiting list to run after `first` in the same handler process.
 
-        The items must use the same handler modules as `first` and have the same class (lane). Their number is
+        The items must use the same handler modules as `first` and have the same queue. Their number is
         limited, so that the waiting items are spread evenly over the worker's processes.
         """
 
         def can_follow(item: InFlightItem) -> bool:
             is_same_program = self._processes[item.claimed.kind] is self._processes[first.claimed.kind]
             is_ready = not item.is_stopped and not item.needs_start_record
-            return is_same_program and item.claimed.lane == first.claimed.lane and is_ready
+            return is_same_program and item.claimed.queue == first.claimed.queue and is_ready
 
         share = min(len(self._waiting), self._prefetch.items) // self._config.slots.total
         until_recycled = self._config.process_limits.recycle_items - child.attempts - 1

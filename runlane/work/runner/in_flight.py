@@ -208,6 +208,6 @@ def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind])
         fields["priority"] = kind.priority if spec.priority is None else spec.priority
         fields["limit_key"] = get_limit_key(kind, payload)
         items.append(
-            NewItem(**fields, lane=kind.lane, payload=payload, delay=timedelta(seconds=spec.delay_s))
+            NewItem(**fields, queue=kind.queue, payload=payload, delay=timedelta(seconds=spec.delay_s))
         )
     return tuple(items)

@@ -144,7 +144,7 @@ async def test_counts_and_kinds_are_printed_as_tables(terminal: Terminal, queue:
     as_json = await terminal.run("work", "kinds", "--json")
 
     assert [line.split("\t") for line in counts.out.splitlines()] == [
-        ["LANE", "KIND", "STATUS", "ITEMS", "DUE"],
+        ["QUEUE", "KIND", "STATUS", "ITEMS", "DUE"],
         ["general", "render_doc", "pending", "1", "0"],
         ["general", "render_doc", "runnable", "1", "1"],
     ]

@@ -248,11 +248,11 @@ async def test_item_details_include_history_but_no_lease_token(queue: QueueHarne
 
 
 async def test_paginated_list_includes_the_last_error(queue: QueueHarness, api_pool: Pool) -> None:
-    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER_KIND, lane="extraction"))
+    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER_KIND, queue="extraction"))
     await queue.fail(*(claim.ref for claim in await queue.claim(3)))
     await queue.archive(limit=1)
     filters = ItemFilter(
-        ItemSelector(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1")
+        ItemSelector(status=WorkStatus.FAILED, kind="render_doc", queue="general", source="doc/1")
     )
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
@@ -278,7 +278,7 @@ async def test_counts_and_metrics_are_exact(queue: QueueHarness, pool: Pool) -> 
     await queue.add(
         *(item(n) for n in range(30)),
         item(delay=timedelta(hours=1)),
-        item(kind=OTHER_KIND, lane="extraction"),
+        item(kind=OTHER_KIND, queue="extraction"),
         item(after=(0,)),
     )
     await queue.claim(10)
@@ -287,15 +287,15 @@ async def test_counts_and_metrics_are_exact(queue: QueueHarness, pool: Pool) -> 
         counts = await work_queries.count_items(conn, queue.workspace_id)
         metric_lines = render_metrics(await work_metrics(conn)).decode().splitlines()
 
-    assert [(row.lane, row.items, row.due) for row in counts if row.status == "runnable"] == [
+    assert [(row.queue, row.items, row.due) for row in counts if row.status == "runnable"] == [
         ("extraction", 1, 1), ("general", 22, 21),
     ]  # fmt: skip
     assert set(metric_lines) >= {
-        'runlane_work_due{lane="general"} 21.0',
-        'runlane_work_due{lane="extraction"} 1.0',
-        'runlane_work_delayed{lane="general"} 1.0',
-        'runlane_work_running{lane="general"} 10.0',
-        'runlane_work_aged{lane="general"} 0.0',
+        'runlane_work_due{queue="general"} 21.0',
+        'runlane_work_due{queue="extraction"} 1.0',
+        'runlane_work_delayed{queue="general"} 1.0',
+        'runlane_work_running{queue="general"} 10.0',
+        'runlane_work_aged{queue="general"} 0.0',
     }
 
 

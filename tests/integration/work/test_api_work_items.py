@@ -71,7 +71,7 @@ async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: 
 
     assert [entry["status"] for entry in (file, folder, last)] == ["runnable", "pending", "pending"]
     detail = await read(caller, f"/{folder['id']}")
-    assert (detail["kind"], detail["lane"], detail["priority"]) == ("seal_folder", "general", 9)
+    assert (detail["kind"], detail["queue"], detail["priority"]) == ("seal_folder", "general", 9)
     assert (detail["payload"], detail["source"]) == ({"folder": "mail"}, "mail")
     assert [entry["id"] for entry in detail["dependencies"]] == [file["id"]]
     assert [entry["id"] for entry in detail["dependents"]] == [last["id"]]
@@ -159,7 +159,7 @@ async def test_repeated_idempotency_key_enqueues_once(caller: Caller, pool: Pool
 
 async def test_list_supports_filters_and_pagination(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue, source="doc/1")
-    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER_KIND, lane="extraction"))
+    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER_KIND, queue="extraction"))
     keyed, other = map(str, added)
     hour = timedelta(hours=1)
     now = datetime.now(UTC)
@@ -168,7 +168,7 @@ async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue
     assert await list_ids(caller, sort="created_at") == [failed, keyed, other]
     assert await list_ids(caller, status="failed") == [failed]
     assert await list_ids(caller, kind=OTHER_KIND) == [other]
-    assert await list_ids(caller, lane="extraction") == [other]
+    assert await list_ids(caller, queue="extraction") == [other]
     assert await list_ids(caller, source="doc/1") == [keyed, failed]
     assert await list_ids(caller, key="k") == [keyed]
     assert await list_ids(caller, since=(now - hour).isoformat(), until=(now + hour).isoformat()) == [
@@ -189,7 +189,7 @@ async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue
         ({"sort": "lease_token"}, "sort.unknown"),
         ({"after": "bm9uZQ"}, "cursor.invalid"),
         ({"status": "lost"}, "request.invalid"),
-        ({"lane": "No spaces"}, "request.invalid"),
+        ({"queue": "No spaces"}, "request.invalid"),
         ({"since": "2026-01-01T00:00"}, "request.invalid"),
         ({"colour": "red"}, "request.invalid"),
     ],
@@ -301,7 +301,7 @@ async def test_counts_distinguish_due_items(caller: Caller, queue: QueueHarness)
         ("pending", 1, 0),
         ("runnable", 3, 2),
     }
-    assert {(entry["lane"], entry["kind"]) for entry in found} == {("general", "render_doc")}
+    assert {(entry["queue"], entry["kind"]) for entry in found} == {("general", "render_doc")}
 
 
 async def test_kinds_list_handlers_schemas_and_limits(caller: Caller) -> None:

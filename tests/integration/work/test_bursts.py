@@ -37,8 +37,8 @@ async def entries_read(conn: Connection) -> int:
     """Run every worker operation once and return the number of rows and index entries read."""
     async with conn.transaction():
         before = await conn.fetchval(_READ)
-        for lane in ("general", "extraction"):
-            await time_until_due(conn, "w", lane, list(LEASES), horizon=DEFAULT_LEASE)
+        for claim_lane in ("general", "extraction"):
+            await time_until_due(conn, "w", claim_lane, list(LEASES), horizon=DEFAULT_LEASE)
         refs = [
             ref.ref
             for ref in await claim_items(conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES))

@@ -36,7 +36,7 @@ async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: QueueHar
     (claimed,) = await queue.claim(5, worker="host/1")
 
     assert (claimed.ref.id, claimed.ref.workspace_id) == (added.id, queue.workspace_id)
-    assert (claimed.kind, claimed.lane, claimed.priority) == (KIND, "general", 5)
+    assert (claimed.kind, claimed.queue, claimed.priority) == (KIND, "general", 5)
     assert (claimed.payload, claimed.provenance) == ({"n": 7}, {"by": "test"})
     assert (claimed.key, claimed.source, claimed.progress) == ("k", "doc/1", None)
     assert (claimed.attempt, claimed.failures, claimed.epoch) == (1, 0, 0)
@@ -73,22 +73,22 @@ async def test_workspace_with_fewer_running_items_goes_first(queue: QueueHarness
     assert claimed_ids(await queue.claim(3)) == [other_items[0], other_items[1], own_items[0]]
 
 
-@pytest.mark.parametrize("lane", ["general", "extraction"])
-@pytest.mark.parametrize("other_lane", ["general", "extraction"])
+@pytest.mark.parametrize("name", ["general", "extraction"])
+@pytest.mark.parametrize("other_name", ["general", "extraction"])
 async def test_priority_orders_only_the_items_of_one_workspace(
-    queue: QueueHarness, pool: Pool, lane: str, other_lane: str
+    queue: QueueHarness, pool: Pool, name: str, other_name: str
 ) -> None:
     other = await another_workspace(pool)
-    urgent = await queue.add(*(item(priority=1_000 - n, lane=lane) for n in range(200)))
+    urgent = await queue.add(*(item(priority=1_000 - n, queue=name) for n in range(200)))
     await queue.claim(2)
-    low, high = await other.add(item(priority=-1_000), item(priority=10, kind=OTHER_KIND, lane=other_lane))
+    low, high = await other.add(item(priority=-1_000), item(priority=10, kind=OTHER_KIND, queue=other_name))
 
     assert claimed_ids(await queue.claim(3)) == [high, low, urgent[2]]
 
 
-async def test_general_capacity_accepts_items_of_any_lane(queue: QueueHarness) -> None:
+async def test_general_capacity_accepts_items_of_any_queue(queue: QueueHarness) -> None:
     general = await queue.add(*(item(n, priority=10) for n in range(3)))
-    extraction = await queue.add(*(item(n, kind=OTHER_KIND, lane="extraction") for n in range(5)))
+    extraction = await queue.add(*(item(n, kind=OTHER_KIND, queue="extraction") for n in range(5)))
 
     claimed = claimed_ids(await queue.claim(2, extraction=2))
     rest = claimed_ids(await queue.claim(4))
@@ -97,7 +97,7 @@ async def test_general_capacity_accepts_items_of_any_lane(queue: QueueHarness) -
     assert rest == [general[2], *extraction[2:]]
 
 
-async def test_nothing_is_claimed_without_capacity_for_its_lane(queue: QueueHarness) -> None:
+async def test_nothing_is_claimed_without_capacity_for_its_queue(queue: QueueHarness) -> None:
     await queue.add(item())
 
     assert await queue.claim(0, extraction=5) == []

@@ -112,7 +112,7 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
     old = release(tmp_path / "1", OLD)
-    new = release(tmp_path / "2", NEW.replace("@task", "@task(lane='renamed')"))
+    new = release(tmp_path / "2", NEW.replace("@task", "@task(queue='renamed')"))
     await register_application(settings.model_copy(update=new))
     sent = await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
     with pytest.raises(TimeoutError, match="No running worker has this task"):

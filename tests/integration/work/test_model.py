@@ -125,10 +125,10 @@ class WorkQueue(RuleBasedStateMachine):
                 self.keys[queue.workspace_id, item.key] = enqueued.id
 
     def draft(self, index: int, draft: tuple[Any, ...], known: list[UUID]) -> NewItem:
-        (kind, lane), priority, key, picks = draft
+        (kind, queue_name), priority, key, picks = draft
         choices: list[UUID | int] = [*range(index), *known]
         after = tuple(dict.fromkeys(choices[pick] for pick in picks if pick < len(choices)))
-        return NewItem(kind, lane, priority, encode_json({}), key=key, after=after)
+        return NewItem(kind, queue_name, priority, encode_json({}), key=key, after=after)
 
     @rule(owner=st.sampled_from([0, 1]), count=st.integers(2, 6))
     def enqueue_alike(self, owner: int, count: int) -> None:
@@ -171,13 +171,13 @@ class WorkQueue(RuleBasedStateMachine):
         claimed = self.run(self.queues[0].claim(capacity, worker, recent, extraction=reserved))
         rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
-        of_lane = self.model.expected_claims(worker, reserved, "extraction", run_after, recent)
-        for entry in claimed[: len(of_lane)]:
+        of_extraction = self.model.expected_claims(worker, reserved, "extraction", run_after, recent)
+        for entry in claimed[: len(of_extraction)]:
             self.model.claim(entry.ref, worker)
         of_all = self.model.expected_claims(worker, capacity, None, run_after, recent)
-        for entry in claimed[len(of_lane) :]:
+        for entry in claimed[len(of_extraction) :]:
             self.model.claim(entry.ref, worker)
-        assert [claim.ref.id for claim in claimed] == of_lane + of_all
+        assert [claim.ref.id for claim in claimed] == of_extraction + of_all
         for entry in claimed:
             item = self.model.items[entry.ref.id]
             assert (entry.attempt, entry.failures, entry.epoch) == (item.attempt, item.failures, item.epoch)

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.integration
 HOUR = timedelta(hours=1)
 
 
-async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta | None:
+async def due(pool: Pool, claim_lane: str = "general", kind: str = KIND) -> timedelta | None:
     async with pool.acquire() as conn:
-        return await time_until_due(conn, "w1", lane, [kind], horizon=24 * HOUR)
+        return await time_until_due(conn, "w1", claim_lane, [kind], horizon=24 * HOUR)
 
 
 async def test_items_the_worker_cannot_claim_are_never_due(pool: Pool, workspace_id: UUID) -> None:
@@ -27,17 +27,17 @@ async def test_items_the_worker_cannot_claim_are_never_due(pool: Pool, workspace
     first = await queue.add(item())
     await queue.add(item(after=tuple(first), kind=OTHER_KIND))
     assert await due(pool, kind=OTHER_KIND) is None
-    assert await due(pool, lane="extraction") is None
+    assert await due(pool, claim_lane="extraction") is None
 
 
-async def test_claimable_extraction_item_is_due_in_both_lanes(pool: Pool, workspace_id: UUID) -> None:
+async def test_claimable_extraction_item_is_due_in_both_claim_lanes(pool: Pool, workspace_id: UUID) -> None:
     queue = QueueHarness(pool, workspace_id)
     await queue.add(item(run_after=None, delay=HOUR))
     waits = await due(pool)
     assert waits is not None
     assert timedelta(minutes=59) < waits <= HOUR
-    await queue.add(item(lane="extraction"))
-    assert await due(pool) == await due(pool, lane="extraction") == timedelta(0)
+    await queue.add(item(queue="extraction"))
+    assert await due(pool) == await due(pool, claim_lane="extraction") == timedelta(0)
 
 
 async def test_expired_lease_is_due_after_the_grace_period(pool: Pool, workspace_id: UUID) -> None:

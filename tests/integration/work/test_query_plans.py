@@ -94,8 +94,8 @@ async def crowded(pool: Pool) -> UUID:
     return UUID(await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'test'"))
 
 
-LANES = ["extraction", "general"]
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, LANES, False, ())
+QUEUES = ["extraction", "general"]
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, QUEUES, False, ())
 NEXT_DUE = (["general"], [KIND], timedelta(0), "w", timedelta(seconds=5))
 
 

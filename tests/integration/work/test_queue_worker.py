@@ -44,7 +44,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         await process.wait()
 
 
-async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
+async def test_worker_completes_immediate_and_delayed_items_in_both_claim_lanes(
     work_runner: RunnerHarness, settings: Settings
 ) -> None:
     early = [await work_runner.enqueue("succeed"), await work_runner.enqueue("succeed", kind="read")]
@@ -66,22 +66,22 @@ async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
     assert len(work_runner.log_entries("end")) == 7
 
 
-async def test_idle_lane_claims_only_when_its_own_items_are_due(
+async def test_idle_claim_lane_claims_only_when_its_own_items_are_due(
     work_runner: RunnerHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lanes, claim = set(), WorkExecutor.claim
+    claim_lanes, claim = set(), WorkExecutor.claim
 
-    async def record_claim(executor: WorkExecutor, lane: str) -> int:
-        lanes.add(lane)
-        return await claim(executor, lane)
+    async def record_claim(executor: WorkExecutor, claim_lane: str) -> int:
+        claim_lanes.add(claim_lane)
+        return await claim(executor, claim_lane)
 
     monkeypatch.setattr(WorkExecutor, "claim", record_claim)
     async with queue_worker(settings):
         await work_runner.enqueue("succeed", kind="read", delay=timedelta(days=1))
-        await work_runner.enqueue("succeed", kind="unhandled", lane="extraction")
+        await work_runner.enqueue("succeed", kind="unhandled", queue="extraction")
         for _ in range(2):
             await work_runner.wait_for_status(await work_runner.enqueue("succeed"), "done")
-    assert lanes == {"general"}
+    assert claim_lanes == {"general"}
     assert await work_runner.pool.fetchval("SELECT count(*) FROM work_attempts") == 2
 
 

@@ -1,4 +1,4 @@
-"""Tasks that use retry options, limits, lanes and results."""
+"""Tasks that use retry options, limits, queues and results."""
 
 import os
 from datetime import timedelta
@@ -31,7 +31,7 @@ def picky(error: int) -> None:
     raise [KeyError(), TransientError("", delay=timedelta(hours=6)), ValueError(), PermanentError("")][error]
 
 
-@task(name="shop.send", lane="emails", concurrency=1, per="to")
+@task(name="shop.send", queue="emails", concurrency=1, per="to")
 def send(to: str = "ada", **headers: int) -> dict[str, int]:
     return headers
 

@@ -44,7 +44,7 @@ class Script(Payload):
 
 
 SCRIPT = WorkKind(name="script", payload=Script, max_attempts=2)
-READ = WorkKind(name="read", payload=Script, lane=ClaimLane.EXTRACTION)
+READ = WorkKind(name="read", payload=Script, queue=ClaimLane.EXTRACTION)
 SHORT = WorkKind(name="short_script", payload=Script, timeout=timedelta(seconds=1))
 
 

@@ -93,7 +93,7 @@ class QueueModel:
         self,
         worker: str,
         capacity: int,
-        lane: str | None,
+        queue: str | None,
         run_after: dict[UUID, datetime],
         recent: Sequence[UUID] = (),
     ) -> list[UUID]:
@@ -102,7 +102,7 @@ class QueueModel:
         due = [
             item
             for item in self.with_status("runnable")
-            if item.id in run_after and lane in (None, item.item.lane)
+            if item.id in run_after and queue in (None, item.item.queue)
         ]
         due.sort(key=lambda item: (-item.item.priority, run_after[item.id], item.id))
         has_suspect = any(item.is_suspect and item.worker == worker for item in self.with_status("running"))

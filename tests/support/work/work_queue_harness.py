@@ -37,10 +37,10 @@ LEASES: Final = {KIND: DEFAULT_LEASE, OTHER_KIND: DEFAULT_LEASE}
 
 
 def item(n: object = None, **changes: Any) -> NewItem:
-    """Build an item, by default in the general lane with priority 5."""
+    """Build an item, by default in the general queue with priority 5."""
     values: dict[str, Any] = {
         "kind": KIND,
-        "lane": "general",
+        "queue": "general",
         "priority": 5,
         "payload": encode_json({"n": n}),
     }
@@ -62,10 +62,10 @@ class QueueHarness:
         return [result.id for result in await self.enqueue(*items)]
 
     async def claim(
-        self, capacity: int = 1, worker: str = "w1", recent: Sequence[UUID] = (), **lanes: int
+        self, capacity: int = 1, worker: str = "w1", recent: Sequence[UUID] = (), **claim_lanes: int
     ) -> list[ClaimedItem]:
         request = WorkClaimRequest(
-            worker, {**lanes, "general": capacity}, LEASES, recent_workspaces=tuple(recent)
+            worker, {**claim_lanes, "general": capacity}, LEASES, recent_workspaces=tuple(recent)
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_items(conn, request)

@@ -80,7 +80,7 @@ class RunnerHarness:
         payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
         values: dict[str, Any] = {
             "kind": kind,
-            "lane": known.lane,
+            "queue": known.queue,
             "priority": known.priority,
             "payload": encode_json(payload),
         }

@@ -55,8 +55,8 @@ def test_built_in_kinds_have_unique_names() -> None:
     assert len({kind.name for kind in BUILT_IN_KINDS}) == len(BUILT_IN_KINDS) == 19
 
 
-def test_extraction_lane_has_only_the_planning_and_extracting_kinds() -> None:
-    reserved = {kind.name for kind in BUILT_IN_KINDS if kind.lane is ClaimLane.EXTRACTION}
+def test_extraction_queue_has_only_the_planning_and_extracting_kinds() -> None:
+    reserved = {kind.name for kind in BUILT_IN_KINDS if kind.queue is ClaimLane.EXTRACTION}
 
     assert reserved == {"plan_extraction", "extract_assertions"}
 
@@ -93,7 +93,7 @@ def test_kind_can_disable_retries() -> None:
         ("payload", OpenPayload),
         ("payload", NotAPayload),
         ("payload", {"to": "str"}),
-        ("lane", "No spaces"),
+        ("queue", "No spaces"),
         ("priority", 1_001),
         ("priority", 5.0),
         ("priority", True),

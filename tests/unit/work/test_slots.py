@@ -1,4 +1,4 @@
-"""Division of a worker's slots between the extraction and general lanes."""
+"""Division of a worker's slots between the extraction and general claim lanes."""
 
 import pytest
 from hypothesis import given
@@ -11,11 +11,11 @@ TOTALS = st.integers(1, 40)
 
 
 @given(total=TOTALS, data=st.data())
-def test_lane_capacities_add_up_to_the_free_slots(total: int, data: st.DataObject) -> None:
+def test_claim_lane_capacities_add_up_to_the_free_slots(total: int, data: st.DataObject) -> None:
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     extracting = data.draw(st.integers(0, total))
     others = data.draw(st.integers(0, total - extracting))
-    capacities = [slots.capacity(lane, extracting, others) for lane in ("extraction", "general")]
+    capacities = [slots.capacity(each, extracting, others) for each in ("extraction", "general")]
     assert sum(capacities) == total - extracting - others
     assert min(capacities) >= 0
 
