@@ -1,4 +1,4 @@
-"""The activity that sends pending messages (deliveries) to an integration, such as a webhook.
+"""The activity that sends pending deliveries to an integration.
 
 It claims messages in one transaction, sends them, and records the outcomes in a second transaction. If the
 process dies in between, the claim expires and the messages are sent again.
@@ -92,7 +92,7 @@ class SenderResources:
 
 
 class DeliveryActivities:
-    """The activities that send messages to integrations such as webhooks. They have their own task queue."""
+    """The activities that send deliveries to integrations. They have their own task queue."""
 
     def __init__(
         self,
@@ -186,7 +186,7 @@ class DeliveryActivities:
         return attempt
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
-        """Try once to send a message to an integration. Return the outcome and duration, even on failure."""
+        """Try once to send a delivery to an integration. Return the outcome and duration, even on failure."""
         clock = asyncio.get_running_loop().time
         started = clock()
 

@@ -1,8 +1,8 @@
 """The activity that saves scan workers' results to the asset inventory and records each job's outcome.
 
 It runs in a separate process, on the `job-result` task queue, so that parsing results never delays a workflow
-task. A workflow runs one such activity at a time. Job batches that end in the meantime are handled together
-by the next one.
+task. A workflow runs one such activity at a time. Batches that end in the meantime are handled together by
+the next one.
 """
 
 from collections import defaultdict
@@ -80,8 +80,8 @@ class FinalizeInput:
 class FinalizeResult:
     """The return value of the activity that records the outcomes of scan jobs.
 
-    `jobs` is the number of outcomes recorded. `retry` lists the job batches that were not fully processed.
-    The workflow must submit those again after `delay_s` seconds.
+    `jobs` is the number of outcomes recorded. `retry` lists the batches that were not fully processed. The
+    workflow must submit those again after `delay_s` seconds.
     """
 
     retry: list[EndedBatch] = field(default_factory=list)
@@ -201,7 +201,7 @@ def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the job batches in which a job was cancelled or got its result after being read.
+    """Return the ids of the batches in which a job was cancelled or got its result after being read.
 
     The caller reads the job attempts twice: first without locks (`attempts`), then with locks (`locked`). The
     second read omits attempts that have changed since the first.

@@ -57,8 +57,8 @@ class AdoptInput:
 class RunView:
     """The state of a scan run, as loaded from the database for its workflow.
 
-    `orphans` lists the ids of the job batches that the workflow must recover, for example because their scan
-    worker is gone. `slow` lists the ids of the job batches that have been running for a long time.
+    `orphans` lists the ids of the batches that the workflow must recover, for example because their scan
+    worker is gone. `slow` lists the ids of the batches that have been running for a long time.
     """
 
     run_id: str
@@ -130,7 +130,7 @@ class BatchView:
 
 @dataclass
 class NextBatchesResult:
-    """The job batches that a workflow should start now, and a summary of each step's waiting jobs."""
+    """The batches that a workflow should start now, and a summary of each step's waiting jobs."""
 
     is_closed: bool
     batches: list[BatchView] = field(default_factory=list)
@@ -333,7 +333,7 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Record that the jobs of a large scan step are split between several child workflows (shards).
+        """Record that the jobs of a large scan step are split between several shards.
 
         Returns the index of each unfinished shard. The caller must start a workflow for each one.
         """

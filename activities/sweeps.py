@@ -1,4 +1,4 @@
-"""The activity that runs periodic maintenance tasks (sweeps), such as deleting old rows.
+"""The activity that runs the parts of sweeps, such as deleting old rows.
 
 Each call does a limited amount of work and returns a cursor from which to continue. Rows are changed one page
 per transaction. If a page fails, its rows are retried one by one, so that a bad row cannot block the rest. A
@@ -57,7 +57,7 @@ PartRunner: TypeAlias = Callable[[str], Awaitable["SweepPartResult"]]
 
 @dataclass(frozen=True, slots=True)
 class SweepBuckets:
-    """The object storage buckets that maintenance tasks use: one for job results, one for audit archives."""
+    """The object storage buckets that sweeps use: one for job results, one for audit archives."""
 
     results: Storage
     archive: Storage
@@ -65,7 +65,7 @@ class SweepBuckets:
 
 @dataclass
 class SweepPartInput:
-    """A request to run the maintenance task named `part`.
+    """A request to run the sweep part named `part`.
 
     `cursor` is the position that the previous call returned, or empty to start from the beginning.
     """
@@ -76,9 +76,9 @@ class SweepPartInput:
 
 @dataclass
 class SweepPartResult:
-    """How many rows one call of a maintenance task examined, changed and failed to change.
+    """How many rows one call of a sweep part examined, changed and failed to change.
 
-    `cursor` is the position at which the next call should continue, or empty if the task is finished.
+    `cursor` is the position at which the next call should continue, or empty if the part is finished.
     """
 
     examined: int = 0
@@ -88,7 +88,7 @@ class SweepPartResult:
 
 
 class SweepActivities:
-    """The activities for periodic maintenance, such as deleting old data and recovering lost jobs."""
+    """The activities for sweeps, such as deleting old data and recovering lost jobs."""
 
     def __init__(self, pool: Pool, temporal: Client, buckets: SweepBuckets, config: SweepConfig) -> None:
         self._pool = pool
@@ -139,7 +139,7 @@ class SweepActivities:
 
     @activity.defn
     async def sweep(self, request: SweepPartInput) -> SweepPartResult:
-        """Run a maintenance task for a limited time, and return a cursor from which to continue.
+        """Run a sweep part for a limited time, and return a cursor from which to continue.
 
         Idempotent and safe to run concurrently, because each row is checked again when it is changed.
         """
@@ -212,7 +212,7 @@ class SweepActivities:
         return SweepPartResult(count, count)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
-        """Make scan jobs and queued Temporal requests due now if their due time is implausibly far away.
+        """Make scan jobs and commands due now if their due time is implausibly far away.
 
         This can happen after the database's clock jumps.
         """

@@ -83,7 +83,7 @@ def require_workspace(principal: Principal, scope: Scope) -> UUID:
     principal.require(scope)
     if principal.workspace_id is None:
         raise Forbidden(
-            "This request needs an API key that belongs to a workspace, but a platform-wide key was sent. "
+            "This request needs an API key that belongs to a workspace, but a platform key was sent. "
             "Use a workspace key instead.",
             code="key.scope",
         )

@@ -106,7 +106,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     This succeeds even if servers such as PostgreSQL and Temporal are not up yet.
 
     Raises:
-        Invalid: The secret for hashing API keys (pepper) or an encryption key is too short.
+        Invalid: The API key pepper or an encryption key is too short.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)

@@ -1,6 +1,6 @@
-"""The `runlane admin serve lanes` process, which publishes and consumes events and runs background tasks.
+"""The `runlane admin serve lanes` process, which runs the relays, the lanes and background tasks.
 
-A lane is one consumer of the event stream, such as the one that writes the audit log.
+`runlane.bus` defines the terms.
 """
 
 # Part of Runlane: runlane.cli.packages looks for this line.

@@ -35,6 +35,6 @@ def is_outage(error: BaseException) -> bool:
 def is_lock_lost(error: BaseException) -> bool:
     """Return whether an error is caused by a PostgreSQL outage.
 
-    Such an outage ends an event consumer's transaction, and so releases the lock that the consumer held.
+    Such an outage ends a lane's transaction, and so releases the lock that the lane held.
     """
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

@@ -1,7 +1,7 @@
 """An in-memory cache of the events that this process has just published to the Redis stream.
 
-Event consumers in the same process read from the cache, so that each of them does not have to fetch and
-decode the same events. A consumer that does not find its next event here reads it from Redis.
+Lanes in the same process read from the cache, so that each of them does not have to fetch and decode the same
+events. A lane that does not find its next event here reads it from Redis.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class CachedEvents:
 class PublishCache:
     """A size-limited, in-memory copy of the newest consecutive events on the Redis stream.
 
-    All event consumers in the process receive the same event objects, and must not modify them.
+    All lanes in the process receive the same event objects, and must not modify them.
     """
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Make this process's event consumers wait while the `with` block publishes a batch of events.
+        """Make this process's lanes wait while the `with` block publishes a batch of events.
 
         They can then take the whole batch from the cache, instead of reading its first part from Redis. They
         wait in `wait_until_settled`, but only during the block's first `MAX_PUBLISH_WAIT`, so that a stalled

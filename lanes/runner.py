@@ -58,7 +58,7 @@ TASK_POOL_SIZE: Final = 10
 
 
 async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
-    """Run the event consumers, relays and background tasks until `stop` is set, restarting any that fail.
+    """Run the lanes, relays and background tasks until `stop` is set, restarting any that fail.
 
     Raises:
         ExceptionGroup: A task failed with `Refused`, which a restart cannot fix, for example because the

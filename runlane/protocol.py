@@ -74,7 +74,7 @@ class JoinRequest:
 class AssignedQueue:
     """A Temporal task queue that a scan worker may poll.
 
-    `slots` is the number of job batches from this queue that the worker may run at once.
+    `slots` is the number of batches from this queue that the worker may run at once.
     """
 
     toolset: str

@@ -651,7 +651,7 @@ class Settings(BaseSettings):
 
     @property
     def gateway_address(self) -> str:
-        """The address of the Temporal proxy (gateway) that scan workers connect to."""
+        """The address of the gateway that scan workers connect to."""
         return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
 
     @property
@@ -666,7 +666,7 @@ class Settings(BaseSettings):
 
     @property
     def sweep_config(self) -> SweepConfig:
-        """The settings for periodic maintenance, such as how long data is kept before it is deleted."""
+        """The settings for sweeps, such as how long data is kept before it is deleted."""
         return SweepConfig(
             self.retention,
             self.worker_poll_timeout_s,
@@ -719,7 +719,7 @@ class Settings(BaseSettings):
 
     @property
     def worker_slots(self) -> dict[str, int]:
-        """The number of concurrent batches per toolset (group of tools), parsed from `worker_toolsets`."""
+        """The number of concurrent batches per toolset, parsed from `worker_toolsets`."""
         pairs = (part.partition("=") for part in self.worker_toolsets.split(",") if part.strip())
         return {name.strip(): int(slots or "1") for name, _, slots in pairs}
 

@@ -1,7 +1,7 @@
 """Entry points of two Temporal workers.
 
-The core worker runs workflows and light activities. The result worker adds scan results to the inventory,
-runs periodic maintenance and sends events to integrations.
+The core worker runs workflows and light activities. The result worker merges results, runs sweeps and sends
+events to integrations.
 """
 
 import asyncio
@@ -122,9 +122,9 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def maintain_schedules(settings: Settings) -> None:
-    """Keep Temporal's schedules for maintenance tasks and for scans up to date, forever.
+    """Keep Temporal's schedules for sweeps and for scans up to date, forever.
 
-    This creates the maintenance schedules, then periodically restores any schedule that is missing. It also
+    This creates the sweep schedules, then periodically restores any schedule that is missing. It also
     corrects scan schedules that differ from the database. This is a plain loop instead of a scheduled
     workflow, because such a workflow could not restore its own schedule.
     """
@@ -149,7 +149,7 @@ async def maintain_schedules(settings: Settings) -> None:
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
-    """Run the workers for scan results, maintenance and integration deliveries until `stop` is set.
+    """Run the workers for scan results, sweeps and integration deliveries until `stop` is set.
 
     Running activities are then given time to finish.
     """
@@ -175,7 +175,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
-    """Run the Temporal worker for periodic maintenance.
+    """Run the Temporal worker for sweeps.
 
     It has its own connection pool, so that a long cleanup cannot delay the storing of scan results.
     """

@@ -1,4 +1,4 @@
-"""The workflow that sends pending messages (deliveries) to one integration, such as a webhook or Slack.
+"""The workflow that sends pending deliveries to one integration.
 
 The workflow ends as soon as no message is due, instead of sleeping. When another message becomes due, a
 command stored in the database (see `runlane.db.commands`) starts or signals it again.
@@ -33,7 +33,7 @@ class DeliverInput:
 
 @workflow.defn(name=names.DELIVER_WORKFLOW)
 class DeliverWorkflow:
-    """The workflow that sends the pending messages of one integration, such as a webhook."""
+    """The workflow that sends the pending deliveries of one integration."""
 
     @workflow.init
     def __init__(self, request: DeliverInput) -> None:

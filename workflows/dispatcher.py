@@ -1,9 +1,9 @@
 """The loop in which a workflow sends scan jobs to workers in batches and records their results.
 
-A scan run's workflow and its child workflows all use it. Each batch is one activity. A workflow starts at
-most `budget` batches, so its history stays small without continue-as-new. Only one activity records results
-at a time; batches that end meanwhile are recorded together by the next one. While batches end in
-quick succession, that activity waits briefly for more of them.
+A scan run's workflow and its shards all use it. Each batch is one activity. A workflow starts at most
+`budget` batches, so its history stays small without continue-as-new. Only one activity records results at a
+time; batches that end meanwhile are recorded together by the next one. While batches end in quick succession,
+that activity waits briefly for more of them.
 """
 
 import asyncio
@@ -216,7 +216,7 @@ class Dispatcher:
             self.changed = True
 
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
-        """Cancel the activities of these job batches, without waiting for their workers to respond.
+        """Cancel the activities of these batches, without waiting for their workers to respond.
 
         A background task later records in the database that the batches ended, with `ending` as the cause.
         """
@@ -227,7 +227,7 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Schedule the storing of the results that these job batches have produced so far.
+        """Schedule the storing of the results that these batches have produced so far.
 
         The batches keep running. Ids of batches that have already ended are ignored.
         """
@@ -245,7 +245,7 @@ class Dispatcher:
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Store the results of job batches as they end. This background task runs until the workflow ends.
+        """Store the results of batches as they end. This background task runs until the workflow ends.
 
         Batches that end at about the same time are stored by a single activity.
         """
@@ -338,7 +338,7 @@ class Dispatcher:
             self.changed = True
 
     async def stop(self) -> None:
-        """Cancel the activities of all running job batches, and wait until their end has been recorded.
+        """Cancel the activities of all running batches, and wait until their end has been recorded.
 
         The wait is limited to `CANCEL_WAIT`. The caller must first cancel the jobs in the database. Any
         results that workers submitted for those jobs are then discarded.

@@ -288,13 +288,13 @@ class RunWorkflow:
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Start child workflows (shards) to send the remaining jobs of large steps to workers.
+        """Start shards to send the remaining jobs of large steps to workers.
 
-        This happens only after this workflow has reached its limit on job batches. The limit keeps the
-        workflow's history small.
+        This happens only after this workflow has reached its limit on batches. The limit keeps the workflow's
+        history small.
         """
-        # A step is handed over only after all its jobs have been created. Otherwise its child workflows would
-        # keep running out of jobs, ending and being restarted.
+        # A step is handed over only after all its jobs have been created. Otherwise its shards would keep
+        # running out of jobs, ending and being restarted.
         if self._dispatcher.budget_left > 0:
             return
         for item in work.steps:
@@ -359,7 +359,7 @@ class RunWorkflow:
         raise asyncio.CancelledError
 
     async def _stop(self) -> None:
-        """Stop this workflow's batches, then wait for its child workflows, which stop by themselves."""
+        """Stop this workflow's batches, then wait for its shards, which stop by themselves."""
         await self._dispatcher.stop()
         try:
             await workflow.wait_condition(

@@ -1,4 +1,4 @@
-"""A child workflow (shard) that sends some of a large scan step's jobs to workers, in batches.
+"""The workflow of a shard, which sends some of a large scan step's jobs to workers, in batches.
 
 A shard ends when none of its batches is running and it cannot start another. Jobs that are waiting for a
 retry are left for a later shard.
@@ -31,7 +31,7 @@ class ShardInput:
 
 @dataclass
 class ShardResult:
-    """The number of batches that a child workflow (shard) started, and the outcomes of their jobs."""
+    """The number of batches that a shard started, and the outcomes of their jobs."""
 
     batches: int
     counts: list[JobCount] = field(default_factory=list)
@@ -68,9 +68,9 @@ class StepShard:
         self._dispatcher.changed = True
 
     async def _iterate(self) -> bool:
-        """Start the job batches that are due, then wait for a batch to end or a signal to arrive.
+        """Start the batches that are due, then wait for a batch to end or a signal to arrive.
 
-        Returns True, without waiting, if this child workflow has nothing more to do.
+        Returns True, without waiting, if this shard has nothing more to do.
         """
         if self._nudged:
             await self._resync()

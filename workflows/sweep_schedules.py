@@ -1,4 +1,4 @@
-"""The Temporal schedules of periodic maintenance jobs (sweeps).
+"""The Temporal schedules of sweeps.
 
 Calls raise `RPCError` if Temporal is unavailable.
 """
@@ -37,7 +37,7 @@ JITTER: Final = timedelta(minutes=10)
 """Maximum random start delay of sweeps that run at most once a day."""
 
 EXECUTION_TIMEOUT: Final = timedelta(hours=2)
-"""The time limit of one maintenance sweep. Remaining work is left for the next one."""
+"""The time limit of one sweep. Remaining work is left for the next one."""
 
 START_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.1
@@ -45,7 +45,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SweepState:
-    """The state of a maintenance sweep's schedule. `last` is the workflow id of its latest execution."""
+    """The state of a sweep's schedule. `last` is the workflow id of its latest execution."""
 
     sweep: Sweep
     exists: bool
@@ -57,7 +57,7 @@ class SweepState:
 
 
 async def ensure_schedules(client: Client) -> None:
-    """Create or update all maintenance schedules, preserving pauses, and delete obsolete ones.
+    """Create or update all sweep schedules, preserving pauses, and delete obsolete ones.
 
     Safe to repeat and to call concurrently.
     """
@@ -67,7 +67,7 @@ async def ensure_schedules(client: Client) -> None:
 
 
 async def create_missing_schedules(client: Client) -> None:
-    """Create missing maintenance schedules without modifying existing ones."""
+    """Create missing sweep schedules without modifying existing ones."""
     for sweep in SWEEPS.values():
         with suppress(ScheduleAlreadyRunningError):
             await client.create_schedule(names.sweep_schedule_id(sweep.name), build_schedule(sweep))
@@ -95,7 +95,7 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
 
 
 async def run_now(client: Client, sweep: Sweep) -> str:
-    """Start a maintenance sweep now, even if its schedule is paused, and return its workflow id.
+    """Start a sweep now, even if its schedule is paused, and return its workflow id.
 
     If the sweep is already running, the new execution starts when that one ends.
 
@@ -115,12 +115,12 @@ async def run_now(client: Client, sweep: Sweep) -> str:
 
 
 async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
-    """Wait for a maintenance sweep's result. Raises `WorkflowFailureError` if any of its tasks failed."""
+    """Wait for a sweep's result. Raises `WorkflowFailureError` if any of its parts failed."""
     return await client.get_workflow_handle_for(SweepWorkflow.run, workflow_id).result()
 
 
 async def has_failed(client: Client, state: SweepState) -> bool:
-    """Return whether the latest execution of a maintenance sweep ended without completing."""
+    """Return whether the latest execution of a sweep ended without completing."""
     if not state.last:
         return False
     try:
@@ -133,7 +133,7 @@ async def has_failed(client: Client, state: SweepState) -> bool:
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
-    """Return the result of a maintenance sweep's latest execution.
+    """Return the result of a sweep's latest execution.
 
     Returns None if that execution is still running, did not complete, or has been deleted from Temporal.
     """
@@ -149,7 +149,7 @@ async def get_latest_result(client: Client, state: SweepState) -> SweepResult | 
 
 
 def build_schedule(sweep: Sweep) -> Schedule:
-    """Build the Temporal schedule of a maintenance sweep.
+    """Build the Temporal schedule of a sweep.
 
     Executions never overlap, and after an outage only one missed execution is made up.
     """
@@ -173,7 +173,7 @@ def build_schedule(sweep: Sweep) -> Schedule:
 
 
 async def _delete_obsolete(client: Client) -> None:
-    """Delete the Temporal schedules of maintenance sweeps that have been renamed or removed.
+    """Delete the Temporal schedules of sweeps that have been renamed or removed.
 
     Schedules of other applications in the same namespace are left alone.
     """

@@ -1,4 +1,4 @@
-"""The workflow of a periodic maintenance job (sweep), which runs a list of tasks (parts) in order.
+"""The workflow of a sweep, which runs its parts in order.
 
 A failing part does not block the others. The workflow fails at the end so that the failure is visible.
 """
@@ -16,7 +16,7 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
 
 MAX_ITERATIONS: Final = 500
-"""Activities per maintenance task.
+"""Activities per sweep part.
 
 Remaining work is left for the next sweep, which keeps the history small.
 """
@@ -29,9 +29,9 @@ RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coeffi
 
 @dataclass
 class SweepInput:
-    """The name of a periodic maintenance job (sweep) and the list of its tasks.
+    """The name of a sweep and the list of its parts.
 
-    The tasks are part of the workflow's input so that old histories still replay after the list changes.
+    The parts are part of the workflow's input so that old histories still replay after the list changes.
     """
 
     name: str
@@ -40,7 +40,7 @@ class SweepInput:
 
 @dataclass
 class PartReport:
-    """How many rows one maintenance task examined and changed, and the error that stopped it, if any."""
+    """How many rows one part examined and changed, and the error that stopped it, if any."""
 
     examined: int = 0
     changed: int = 0
@@ -63,7 +63,7 @@ class SweepWorkflow:
 
     @workflow.run
     async def run(self, request: SweepInput) -> SweepResult:
-        """Run the sweep's maintenance tasks in order, then raise `sweep.incomplete` if any of them failed."""
+        """Run the sweep's parts in order, then raise `sweep.incomplete` if any of them failed."""
         for part in request.parts:
             self._result.parts[part] = PartReport()
             try:

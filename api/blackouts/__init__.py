@@ -1,1 +1,1 @@
-"""The API for blackout windows, which are periods during which scan jobs do not start."""
+"""The API for blackout windows."""

@@ -1,4 +1,4 @@
-"""Routes for blackout windows, which are periods during which scan jobs do not start."""
+"""Routes for blackout windows."""
 
 from typing import Annotated
 from uuid import UUID
@@ -21,7 +21,7 @@ WindowId = Annotated[UUID, Path(description="The blackout window's id.")]
 
 @router.get("/blackouts")
 async def list_blackouts(access: ReadRuns) -> Blackouts:
-    """List the workspace's blackout windows (periods during which scan jobs do not start)."""
+    """List the workspace's blackout windows."""
     rows = await blackouts.list_windows(access.conn, access.workspace_id)
     return Blackouts.model_validate({"items": rows})
 
@@ -37,7 +37,7 @@ async def create_blackout(access: WritePolicies, body: NewBlackout) -> Blackout:
 
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
 async def delete_blackout(access: WritePolicies, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
-    """Delete a blackout window (no-scan period). The jobs that it postponed become due immediately."""
+    """Delete a blackout window. The jobs that it postponed become due immediately."""
     row = await blackouts.delete_window(
         access.conn, access.workspace_id, window_id, access.audit_context(reason)
     )

@@ -1,4 +1,4 @@
-"""Request and response models for blackout windows (periods during which scan jobs do not start)."""
+"""Request and response models for blackout windows."""
 
 from datetime import datetime, time
 from typing import Annotated
@@ -20,7 +20,7 @@ from runlane.registry.policies.blackout_windows import BlackoutPolicy
 
 
 class WeeklyWindow(RequestModel):
-    """A no-scan period that repeats every week."""
+    """A blackout window that repeats every week."""
 
     weekdays: list[int] = Field(max_length=7, description="The days on which the window opens. 1 is Monday.")
     begins: time = Field(description="Local start time, such as 22:00.")
@@ -29,7 +29,7 @@ class WeeklyWindow(RequestModel):
 
 
 class NewBlackout(ReasonRequest):
-    """A request to create a blackout window: a one-off or weekly period in which scan jobs do not start.
+    """A request to create a one-off or weekly blackout window.
 
     It applies to the whole workspace unless `target_id`, `group`, `tag` or `network` is set.
     """
@@ -47,7 +47,7 @@ class NewBlackout(ReasonRequest):
 
 
 class Blackout(ResponseModel):
-    """A period during which scan jobs do not start, for the whole workspace or for some of its targets."""
+    """A blackout window for the whole workspace or for some of its targets."""
 
     id: UUID
     target_id: UUID | None

@@ -1,1 +1,1 @@
-"""The API for connectors, which are scan tools packaged as container images."""
+"""The API for connectors."""

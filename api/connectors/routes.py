@@ -1,4 +1,4 @@
-"""Routes for connectors, which are scan tools packaged as container images."""
+"""Routes for connectors."""
 
 from typing import Annotated
 
@@ -21,7 +21,7 @@ Slug = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="Th
 @router.get("/connectors")
 @router.get("/platform/connectors", name="list_platform_connectors")
 async def list_connectors(access: ScopedReadRuns) -> Connectors:
-    """List connectors (containerized scan tools), including those shared by all workspaces."""
+    """List connectors, including those shared by all workspaces."""
     found = await connectors.list_connectors(access.conn, access.workspace_id)
     return Connectors.model_validate({"items": found})
 
@@ -29,7 +29,7 @@ async def list_connectors(access: ScopedReadRuns) -> Connectors:
 @router.post("/connectors", responses=problems(Conflict))
 @router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
 async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> ConnectorChanged:
-    """Register a connector (a containerized scan tool) or replace its manifest. Idempotent.
+    """Register a connector or replace its manifest. Idempotent.
 
     A workspace's connector runs only on that workspace's own scan workers. The operator of each worker host
     must also allow the image's digest. A platform-wide connector is available to every workspace.
@@ -41,7 +41,7 @@ async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> Con
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
 async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
-    """Get a connector (a containerized scan tool) by its slug.
+    """Get a connector by its slug.
 
     If the workspace has its own connector with this slug, it takes precedence over a shared one.
     """
@@ -56,7 +56,7 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
 async def disable_connector(
     access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
-    """Disable a connector (a containerized scan tool). Its running jobs finish, and no new ones start."""
+    """Disable a connector. Its running jobs finish, and no new ones start."""
     audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=False)
     return ConnectorChanged.model_validate(row)
@@ -69,7 +69,7 @@ async def disable_connector(
 async def enable_connector(
     access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
-    """Enable a connector (a containerized scan tool), so that its pending jobs can start."""
+    """Enable a connector, so that its pending jobs can start."""
     audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=True)
     return ConnectorChanged.model_validate(row)

@@ -1,4 +1,4 @@
-"""Request and response models for connectors (containerized scan tools)."""
+"""Request and response models for connectors."""
 
 from datetime import datetime
 from typing import Annotated
@@ -12,7 +12,7 @@ from runlane.tools.connectors import MAX_SOURCE_BYTES
 
 
 class NewConnector(ReasonRequest):
-    """A request to register a connector (a containerized scan tool) or replace its manifest."""
+    """A request to register a connector or replace its manifest."""
 
     manifest: Annotated[str, StringConstraints(max_length=MAX_SOURCE_BYTES)] | JsonObject = Field(
         description="The manifest, as an object or as YAML text."
@@ -39,12 +39,12 @@ class Connector(ResponseModel):
 
 
 class ConnectorChanged(Connector):
-    """A connector (a containerized scan tool), and whether the request changed it."""
+    """A connector, and whether the request changed it."""
 
     is_changed: bool
 
 
 class Connectors(ResponseModel):
-    """The connectors (containerized scan tools) available to the caller."""
+    """The connectors available to the caller."""
 
     items: list[Connector]

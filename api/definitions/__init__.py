@@ -1,1 +1,1 @@
-"""The API for scan definitions (graphs of scan steps) and config profiles (sets of tool options)."""
+"""The API for scan definitions and config profiles."""

@@ -1,4 +1,4 @@
-"""Routes for scan definitions (graphs of scan steps) and config profiles (sets of tool options)."""
+"""Routes for scan definitions and config profiles."""
 
 from typing import Annotated
 from uuid import UUID
@@ -22,7 +22,7 @@ ProfileId = Annotated[UUID, Path(description="The config profile's id.")]
 
 @router.put("/definitions", responses=problems(Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
-    """Save a scan definition (a graph of scan steps). If the name is in use, this saves a new version."""
+    """Save a scan definition. If the name is in use, this saves a new version."""
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
@@ -64,7 +64,7 @@ async def delete_definition(
 
 @router.put("/config-profiles", responses=problems(Conflict))
 async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
-    """Create a config profile (a named set of tool options) or replace it. Existing runs are not affected."""
+    """Create a config profile or replace it. Existing runs are not affected."""
     request = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
     row = await profiles.save_profile(access.conn, request, access.audit_context(body.reason))
     return Profile.model_validate(row)
@@ -72,7 +72,7 @@ async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
 
 @router.get("/config-profiles")
 async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profile]:
-    """List config profiles (named sets of tool options). Sort by `created_at`, `name` or `tool`."""
+    """List config profiles. Sort by `created_at`, `name` or `tool`."""
     page = await profiles.list_profiles(access.conn, access.workspace_id, query.page)
     return PageOf[Profile].model_validate(page)
 
@@ -81,7 +81,7 @@ async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profil
 async def delete_config_profile(
     access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
 ) -> Profile:
-    """Delete a config profile (a named set of tool options).
+    """Delete a config profile.
 
     Scan definitions that refer to it can no longer be started.
     """

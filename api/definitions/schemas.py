@@ -1,4 +1,4 @@
-"""Request and response models for scan definitions and configuration profiles."""
+"""Request and response models for scan definitions and config profiles."""
 
 from datetime import datetime
 from typing import Annotated
@@ -10,7 +10,7 @@ from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, Resp
 
 
 class NewDefinition(RequestModel):
-    """A request to save a scan definition (a graph of scan steps)."""
+    """A request to save a scan definition."""
 
     definition: Annotated[str, StringConstraints(max_length=65_536)] | JsonObject = Field(
         description="`{name, on?, jobs: {…}}` as an object or as YAML text. `on` lists its triggers."
@@ -40,7 +40,7 @@ ProfileName = Annotated[Printable, Field(min_length=1, max_length=100)]
 
 
 class NewProfile(ReasonRequest):
-    """A request to save a config profile (a named set of tool options)."""
+    """A request to save a config profile."""
 
     tool: StepName = Field(description="A built-in tool's name or a connector's slug.")
     name: ProfileName

@@ -1,1 +1,1 @@
-"""The API for events, event consumers (lanes) and events that could not be handled (dead letters)."""
+"""The API for events, lanes and dead letters."""

@@ -1,4 +1,4 @@
-"""Routes for events, event consumers (lanes) and events that could not be handled (dead letters)."""
+"""Routes for events, lanes and dead letters."""
 
 from typing import Annotated
 from uuid import UUID
@@ -51,23 +51,23 @@ async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
 async def list_platform_events(
     access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
-    """List events across workspaces. Requires a platform-wide API key."""
+    """List events across workspaces. Requires a platform key."""
     page = await bus_queries.list_events(access.conn, query.workspace, query.filters, query.page)
     return EventPage.model_validate(page)
 
 
 @router.get("/platform/lanes")
 async def list_lanes(access: PlatformAdmin) -> BusStatus:
-    """Get the health and lag of each lane (event consumer). Requires a platform-wide API key."""
+    """Get the health and lag of each lane. Requires a platform key."""
     return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
 async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
-    """Pause a lane (event consumer) once it has handled its current batch of events. Idempotent.
+    """Pause a lane once it has handled its current batch of events. Idempotent.
 
     Other lanes keep running. Events are kept for 7 days, so a lane that is paused for longer misses some.
-    Requires a platform-wide API key. The pause is recorded in every workspace's audit log.
+    Requires a platform key. The pause is recorded in every workspace's audit log.
     """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=True
@@ -79,9 +79,9 @@ async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest 
 async def resume_lane(
     access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None
 ) -> LaneChanged:
-    """Resume a paused lane (event consumer) where it stopped.
+    """Resume a paused lane where it stopped.
 
-    Requires a platform-wide API key. The change is recorded in every workspace's audit log.
+    Requires a platform key. The change is recorded in every workspace's audit log.
     """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=False
@@ -96,21 +96,21 @@ DeadLetterId = Annotated[UUID, Path(description="ID of the dead letter.")]
 async def list_dead_letters(
     access: ReadEvents, query: Annotated[DeadLettersQuery, Query()]
 ) -> PageOf[DeadLetterSummary]:
-    """List events that a lane (event consumer) failed to handle. Sortable by `created_at`."""
+    """List dead letters: events that a lane failed to handle. Sortable by `created_at`."""
     page = await dead_letters.list_dead_letters(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[DeadLetterSummary].model_validate(page)
 
 
 @router.get("/dead-letters/{letter_id}", responses=problems(NotFound))
 async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLetter:
-    """Get an event that a consumer failed to handle (a dead letter), including its full data."""
+    """Get a dead letter, including its full data."""
     row = await dead_letters.get_dead_letter(access.conn, access.workspace_id, letter_id)
     return DeadLetter.model_validate(row)
 
 
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Retry events that a consumer failed to handle (dead letters). Each goes back to that consumer only.
+    """Redrive dead letters. Each goes back only to the lane that failed to handle it.
 
     The retries run in the background. Fetch a dead letter later to see whether its retry succeeded.
     """
@@ -121,7 +121,7 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
 
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete dead letters, which are the records of events that a consumer failed to handle.
+    """Purge dead letters.
 
     Their copies in Redis are deleted too.
     """
@@ -135,7 +135,7 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
     """List the newest event stream entries that could not be delivered because they are malformed.
 
     An entry is malformed if, for example, its workspace ID is missing or its event type is unknown. Requires
-    a platform-wide API key.
+    a platform key.
     """
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
@@ -146,7 +146,7 @@ async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelect
     """Delete the records of malformed event stream entries. A filter selects which ones to delete.
 
     An entry is malformed if, for example, its workspace ID is missing or its event type is unknown. Requires
-    a platform-wide API key.
+    a platform key.
     """
     audit = access.audit_context(body.reason)
     return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -1,4 +1,4 @@
-"""Request and response models for events, their consumers (lanes) and failed events (dead letters)."""
+"""Request and response models for events, lanes and dead letters."""
 
 from datetime import datetime
 from typing import Annotated
@@ -17,7 +17,7 @@ Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
 
 
 class DeadLettersQuery(PageQuery):
-    """Filters and pagination for listing the events that a consumer failed to handle (dead letters)."""
+    """Filters and pagination for listing dead letters."""
 
     lane: LaneName | None = Field(None, description="Filter by lane.")
     type: EventType | None = Field(None, description="Filter by event type.")
@@ -33,7 +33,7 @@ class DeadLettersQuery(PageQuery):
 
 
 class DeadLetterSelection(ReasonRequest):
-    """A filter that selects failed events (dead letters) to retry or delete.
+    """A filter that selects dead letters to redrive or purge.
 
     At least one condition must be set. If more than 500 events match, the oldest 500 are selected.
     """
@@ -48,13 +48,13 @@ class DeadLetterSelection(ReasonRequest):
 
 
 class DeadLetterCount(ResponseModel):
-    """The number of failed events (dead letters) that the request affected."""
+    """The number of dead letters that the request affected."""
 
     count: int
 
 
 class DeadLetterSummary(ResponseModel):
-    """An event that a lane (event consumer) failed to handle."""
+    """An event that a lane failed to handle."""
 
     id: UUID
     lane: str
@@ -75,7 +75,7 @@ class DeadLetterSummary(ResponseModel):
 
 
 class DeadLetter(DeadLetterSummary):
-    """An event that a consumer failed to handle (a dead letter), including the event's full data."""
+    """A dead letter, including the event's full data."""
 
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
 
@@ -139,7 +139,7 @@ class EventPage(ResponseModel):
 
 
 class LaneStatus(ResponseModel):
-    """The health, lag and counters of a lane (event consumer)."""
+    """The health, lag and counters of a lane."""
 
     lane: str
     health: str = Field(description="`ok`, `failing`, `lagging`, `down` or `paused`.")
@@ -167,14 +167,14 @@ class LaneStatus(ResponseModel):
 
 
 class LaneChanged(ResponseModel):
-    """The result of pausing or resuming a lane (event consumer)."""
+    """The result of pausing or resuming a lane."""
 
     lane: str
     changed: bool = Field(description="False if the lane was already in the requested state.")
 
 
 class BusStatus(ResponseModel):
-    """The status of the event outbox and of all event consumers (lanes)."""
+    """The status of the event outbox and of all lanes."""
 
     last_seq: int
     published_seq: int

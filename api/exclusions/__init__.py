@@ -1,1 +1,1 @@
-"""The API for exclusions: domains, hosts, networks and ports that must not be scanned."""
+"""The API for exclusions."""

@@ -1,4 +1,4 @@
-"""Routes for exclusions: domains, hosts, networks and ports that must not be scanned."""
+"""Routes for exclusions."""
 
 from typing import Annotated
 from uuid import UUID
@@ -21,7 +21,7 @@ ExclusionId = Annotated[UUID, Path(description="The exclusion's id.")]
 @router.get("/exclusions")
 @router.get("/platform/exclusions", name="list_platform_exclusions")
 async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
-    """List the domains, hosts, networks and ports that must not be scanned, including platform-wide ones."""
+    """List exclusions, including platform-wide ones."""
     rows = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": rows})
 
@@ -59,7 +59,7 @@ async def delete_exclusion(
 async def create_platform_exclusion(access: PlatformAdmin, body: NewPlatformExclusion) -> CreatedExclusion:
     """Exclude a domain, host, network or port from scanning in all workspaces.
 
-    Requires a platform-wide API key.
+    Requires a platform key.
     """
     request = exclusions.NewExclusion(None, body.kind, body.value)
     row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))

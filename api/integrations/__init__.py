@@ -1,1 +1,1 @@
-"""The API for integrations, such as webhooks, and the messages sent to them (deliveries)."""
+"""The API for integrations and their deliveries."""

@@ -1,4 +1,4 @@
-"""Routes for integrations, such as webhooks, and the messages sent to them (deliveries)."""
+"""Routes for integrations and their deliveries."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -69,7 +69,7 @@ async def create_integration(
 async def get_integration(
     access: ReadIntegrations, integration_id: IntegrationId, response: Response
 ) -> Integration:
-    """Get an integration, such as a webhook.
+    """Get an integration.
 
     URL paths may contain credentials, so they are masked unless the API key has the scope
     `integrations:write`.
@@ -130,7 +130,7 @@ async def disable_integration(
 async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Enable an integration, such as a webhook. Idempotent.
+    """Enable an integration. Idempotent.
 
     The receiver may still be failing, so messages are at first sent one at a time. Normal delivery resumes
     after the first success.
@@ -193,14 +193,14 @@ async def backfill_integration(
 async def list_deliveries(
     access: ReadIntegrations, integration_id: IntegrationId, query: Paging
 ) -> PageOf[Delivery]:
-    """List the past and pending messages (deliveries) to an integration, sorted by `created_at`."""
+    """List the past and pending deliveries to an integration, sorted by `created_at`."""
     page = await replay.list_deliveries(access.conn, _ref(access, integration_id), query.page)
     return PageOf[Delivery].model_validate(page)
 
 
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryDetail:
-    """Get a message to an integration (a delivery) and the attempts to send it.
+    """Get a delivery and the attempts to send it.
 
     Excerpts of the receiver's responses are included only if the API key has the scope `integrations:write`.
     """

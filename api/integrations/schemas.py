@@ -88,7 +88,7 @@ class IntegrationPatch(RequestModel):
 
 
 class Integration(ResponseModel):
-    """An integration, such as a webhook, and whether recent deliveries to it have succeeded."""
+    """An integration, and whether recent deliveries to it have succeeded."""
 
     id: UUID
     kind: IntegrationKind
@@ -143,7 +143,7 @@ class ReplayedDeliveries(ResponseModel):
 
 
 class Delivery(ResponseModel):
-    """A message to an integration, and its delivery status. It reports one event or summarizes several."""
+    """A delivery and its status. It reports one event or summarizes several."""
 
     id: UUID
     integration_id: UUID
@@ -167,7 +167,7 @@ class Delivery(ResponseModel):
 
 
 class DeliveryAttemptLog(ResponseModel):
-    """One attempt to send a message to an integration."""
+    """One attempt to send a delivery."""
 
     attempt: int
     outcome: DeliveryOutcome
@@ -179,7 +179,7 @@ class DeliveryAttemptLog(ResponseModel):
 
 
 class DeliveryDetail(Delivery):
-    """A message to an integration (a delivery), with its body and all attempts to send it."""
+    """A delivery, with its body and all attempts to send it."""
 
     body: JsonObject
     attempt_history: list[DeliveryAttemptLog]

@@ -239,7 +239,7 @@ async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job
 
 @router.get("/backlog")
 async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
-    """Get the oldest pending job for each combination of priority and toolset (group of scan tools)."""
+    """Get the oldest pending job for each combination of priority and toolset."""
     entries = await list_backlog(access.conn, access.workspace_id)
     return Items[BacklogEntry].model_validate({"items": entries})
 

@@ -73,7 +73,7 @@ class RunDiagnosis(ResponseModel):
 
 
 class BacklogEntry(ResponseModel):
-    """The oldest pending job for one combination of priority and toolset (group of scan tools)."""
+    """The oldest pending job for one combination of priority and toolset."""
 
     toolset: str
     priority: Priority

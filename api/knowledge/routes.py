@@ -82,7 +82,7 @@ async def change_knowledge_settings(
 ) -> KnowledgeStatus:
     """Change the knowledge base's settings.
 
-    Setting new extraction rules (`pack`) reprocesses all documents in the background.
+    Setting a new `pack` reprocesses all documents in the background.
     """
     changes = body.model_dump(exclude_unset=True, exclude={"reason"})
     if body.pack is not None:  # This can take seconds, so it precedes the transaction.
@@ -194,7 +194,7 @@ async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDet
 async def get_article(
     access: ReadKnowledge, subject: SubjectName, revision: Annotated[int, Path(ge=1, lt=2**31)]
 ) -> ArticleRow:
-    """Get one revision of the knowledge base's wiki article about a subject, such as a CVE."""
+    """Get one revision of the knowledge base's wiki article about a subject."""
     return await queries.get_article(access.conn, access.workspace_id, subject, revision)
 
 
@@ -212,10 +212,9 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
 
 @router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
 async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Submit manual corrections to the knowledge base. They are applied in the background.
+    """Submit patches: manual corrections to the knowledge base. They are applied in the background.
 
-    A correction can accept or retract a statement extracted from a document, override a fact, or add an
-    alternative name for an advisory or product.
+    A patch can accept or retract a claim, override a fact, or add an alias for an advisory or product.
     """
     item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
     return QueuedWork(item_id=item_id)

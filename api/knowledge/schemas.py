@@ -34,7 +34,7 @@ class UpgradeRequest(RequestModel):
 
 
 class PatchRequest(ReasonRequest):
-    """A list of corrections to the knowledge base. They are applied in order, in one transaction."""
+    """A list of patches. They are applied in order, in one transaction."""
 
     patches: list[Patch] = Field(min_length=1, max_length=100)
 

@@ -42,8 +42,7 @@ async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
 async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
     """Limit how many jobs may run at once or start per minute.
 
-    The limit applies to the whole workspace, or to one toolset (group of scan tools) in it. Jobs that are
-    already running continue.
+    The limit applies to the whole workspace, or to one toolset in it. Jobs that are already running continue.
     """
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
@@ -66,9 +65,9 @@ async def delete_job_limit(
 
 @router.put("/platform/job-limits")
 async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimit) -> JobLimit:
-    """Limit how many jobs of one toolset (group of scan tools) may run at once or start per minute.
+    """Limit how many jobs of one toolset may run at once or start per minute.
 
-    The jobs of all workspaces count toward the same limit. Requires a platform-wide API key.
+    The jobs of all workspaces count toward the same limit. Requires a platform key.
     """
     request = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return JobLimit.model_validate(
@@ -108,7 +107,7 @@ async def delete_rate_limit(
 
 @router.put("/platform/rate-limits")
 async def set_platform_rate_limit(access: PlatformAdmin, body: NewPlatformRateLimit) -> RateLimit:
-    """Limit the scan rate per target in all workspaces. Requires a platform-wide API key."""
+    """Limit the scan rate per target in all workspaces. Requires a platform key."""
     request = rate_limits.NewRate(None, body.per_second)
     return RateLimit.model_validate(
         await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))

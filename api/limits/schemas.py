@@ -23,14 +23,14 @@ class JobLimitCaps(ReasonRequest):
 class NewJobLimit(JobLimitCaps):
     """A request to limit how many jobs may run at once or start per minute.
 
-    The limit applies to the whole workspace, or to one toolset (group of scan tools) in it.
+    The limit applies to the whole workspace, or to one toolset in it.
     """
 
     toolset: StepName | None = Field(default=None, description="Omit to limit all toolsets combined.")
 
 
 class NewPlatformJobLimit(JobLimitCaps):
-    """A job limit for one toolset (group of scan tools). The jobs of all workspaces count toward it."""
+    """A job limit for one toolset. The jobs of all workspaces count toward it."""
 
     toolset: StepName
 

@@ -126,7 +126,7 @@ async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGrou
 
 @router.put("/permission-groups", responses=problems(Conflict))
 async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
-    """Create a permission group, or replace its permissions (scopes).
+    """Create a permission group, or replace its scopes.
 
     The caller must have all of the group's current permissions and all of its new ones.
     """

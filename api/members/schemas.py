@@ -63,7 +63,7 @@ class NewPermissionGroup(ReasonRequest):
 
 
 class PermissionGroup(ResponseModel):
-    """A named set of permissions (scopes) for members. Built-in groups cannot be changed."""
+    """A named set of scopes for members. Built-in groups cannot be changed."""
 
     id: UUID
     name: str

@@ -96,7 +96,7 @@ async def delete_notification_rule(
 
 @router.get("/notifications/mutes")
 async def list_mutes(access: ReadNotifications) -> Items[Mute]:
-    """List the active mutes (temporary suppressions of notifications)."""
+    """List the active mutes."""
     return Items[Mute].model_validate({"items": await rules.list_mutes(access.conn, access.workspace_id)})
 
 
@@ -112,7 +112,7 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
 
 @router.delete("/notifications/mutes/{mute_id}", responses=problems(NotFound))
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> Mute:
-    """End a mute (a temporary suppression of notifications) early."""
+    """End a mute early."""
     row = await rules.delete_mute(access.conn, access.workspace_id, mute_id, access.audit_context(reason))
     return Mute.model_validate(row)
 

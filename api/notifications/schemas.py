@@ -16,7 +16,7 @@ MinSeverity = Annotated[Severity, Field(description="The lowest severity to noti
 
 
 class Notification(ResponseModel):
-    """A notification of one event, or a summary (digest) of several similar events."""
+    """A notification of one event, or a digest of several similar events."""
 
     id: UUID
     type: str

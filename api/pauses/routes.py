@@ -29,7 +29,7 @@ async def list_pauses(access: ScopedReadRuns) -> Pauses:
 
 @router.post("/pauses")
 async def create_pause(access: WritePolicies, body: PauseRequest | None = None) -> Pause:
-    """Pause scanning for the workspace, or for one toolset (group of scan tools) in it.
+    """Pause scanning for the workspace, or for one toolset in it.
 
     Running jobs finish, but no new ones start.
     """
@@ -49,6 +49,6 @@ async def delete_pause(access: ScopedWritePolicies, pause_id: PauseId, reason: R
 
 @router.post("/platform/pauses")
 async def create_platform_pause(access: PlatformAdmin, body: ReasonRequest | None = None) -> Pause:
-    """Stop starting scan jobs in all workspaces. Running jobs finish. Requires a platform-wide API key."""
+    """Stop starting scan jobs in all workspaces. Running jobs finish. Requires a platform key."""
     result = await pauses.create_pause(access.conn, NewPause(None), access.audit_context(get_reason(body)))
     return Pause.model_validate(result.row)

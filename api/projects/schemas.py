@@ -44,7 +44,7 @@ class NormalizedProjectRule(ResponseModel):
 
 
 class Project(ResponseModel):
-    """A named set of assets (domain names and IP addresses) that are selected by rules."""
+    """A named set of assets that are selected by rules."""
 
     id: UUID
     name: str

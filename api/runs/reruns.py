@@ -1,4 +1,4 @@
-"""Shared code for the routes that rerun a job, rerun a run, or retry adding a result to the inventory."""
+"""Shared code for the routes that rerun a job, rerun a run or retry a merge."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

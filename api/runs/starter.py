@@ -1,7 +1,6 @@
 """Starts a new run's Temporal workflow directly from the API process, so that the run begins sooner.
 
-If this fails, the run still starts: a background task retries from a start request that is stored in the
-database.
+If this fails, the run still starts: the command relay sends the stored start command.
 """
 
 import asyncio

@@ -88,9 +88,8 @@ async def stream_notifications(
 ) -> StreamingResponse:
     """Stream the caller's notifications as server-sent events.
 
-    A summary notification, which covers several similar events, is sent again each time it is updated. If a
-    reconnecting client has missed notifications that cannot be replayed, it receives `resync` and should
-    fetch them with `GET /v1/notifications`.
+    A digest is sent again each time it is updated. If a reconnecting client has missed notifications that
+    cannot be replayed, it receives `resync` and should fetch them with `GET /v1/notifications`.
     """
     workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
     feed_filter = FeedFilter(workspace_id, principal.inbox, tuple(query.type), query.severity)

@@ -100,7 +100,7 @@ async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Ite
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
 ) -> PageOf[WorkDeadLetter]:
-    """List the permanent failures of work items (dead letters), newest first.
+    """List the dead letters of work items, newest first.
 
     A failed item runs again only if it is retried manually.
     """

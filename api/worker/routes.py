@@ -1,8 +1,8 @@
 """The private HTTP API that scan workers call. `WORKER_PROTOCOL` is its version.
 
 Workers are untrusted, so their input is sanitized or checked against the database. After registering, a
-worker sends two values with each request: its token, and the id of its current process (incarnation). For
-speed, the routes parse request bodies themselves instead of through FastAPI.
+worker sends two values with each request: its token and its incarnation. For speed, the routes parse request
+bodies themselves instead of through FastAPI.
 """
 
 from base64 import b64decode

@@ -56,8 +56,8 @@ class JoinBody(_Body):
     def _has_slots_for_all(self) -> Self:
         if set(self.slots) != set(self.toolsets):
             raise ValueError(
-                "The keys of `slots` must match the names in `toolsets`. For each toolset (group of scan "
-                "tools), `slots` gives the number of job batches that the worker can run at once."
+                "The keys of `slots` must match the names in `toolsets`. For each toolset, "
+                "`slots` gives the number of batches that the worker can run at once."
             )
         return self
 

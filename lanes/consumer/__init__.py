@@ -1,1 +1,1 @@
-"""The loops that read the event stream and pass its events to a handler (sink)."""
+"""The loops that read the event stream and pass its events to a sink."""

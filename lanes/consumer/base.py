@@ -1,11 +1,11 @@
-"""The main loop of an event consumer (lane), which passes events from a Redis stream to a handler.
+"""The main loop of a lane, which passes events from a Redis stream to a sink.
 
-Each iteration is one database transaction. It locks the consumer, calls the handler and saves the consumer's
-position in the stream. The events are acknowledged in Redis after the commit. If the acknowledgement fails,
-Redis delivers the events again, and the consumer discards them as duplicates.
+Each iteration is one database transaction. It locks the lane, calls the sink and saves the lane's position in
+the stream. The events are acknowledged in Redis after the commit. If the acknowledgement fails, Redis
+delivers the events again, and the lane discards them as duplicates.
 
-The handler normally receives events in batches. If a batch fails, its events are retried one at a time to
-find the bad one. A process crash during a retry also counts as a failed attempt (see `runlane.bus.retries`).
+The sink normally receives events in batches. If a batch fails, its events are retried one at a time to find
+the bad one. A process crash during a retry also counts as a failed attempt (see `runlane.bus.retries`).
 """
 
 import asyncio
@@ -66,7 +66,7 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """A record of the latest call to the event handler, kept so that its events can be retried on failure.
+    """A record of the latest call to the sink, kept so that its events can be retried on failure.
 
     `last` is the sequence number at which the batch ends.
     """
@@ -78,10 +78,10 @@ class SinkCall:
 
 @dataclass(slots=True)
 class HandledBatch:
-    """The cleanup that an event consumer must do in Redis after it has committed a batch of events.
+    """The cleanup that a lane must do in Redis after it has committed a batch of events.
 
-    The consumer acknowledges `messages`, and resets the failure count of each event whose sequence number is
-    in `attempted`.
+    The lane acknowledges `messages`, and resets the failure count of each event whose sequence number is in
+    `attempted`.
     """
 
     messages: list[LaneMessage] = field(default_factory=list)
@@ -90,7 +90,7 @@ class HandledBatch:
 
 
 class LaneConsumer(ABC):
-    """One instance of an event consumer (lane), with dedicated PostgreSQL and Redis connections."""
+    """One instance of a lane, with dedicated PostgreSQL and Redis connections."""
 
     def __init__(
         self,
@@ -123,15 +123,13 @@ class LaneConsumer(ABC):
     async def _process_batch(self, position: LanePosition, max_new: int | None = None) -> HandledBatch:
         """Read and handle one batch of events. `max_new` lowers the number of new entries to read.
 
-        The caller must be in a transaction and hold the lock that keeps other processes from running this
-        consumer.
+        The caller must be in a transaction and hold the lane's lock.
         """
 
     async def run(self, stop: asyncio.Event) -> None:
         """Consume events until `stop` is set.
 
-        If the event handler fails, the event is retried. If PostgreSQL or Redis is down, this raises the
-        error.
+        If the sink fails, the event is retried. If PostgreSQL or Redis is down, this raises the error.
         """
         backoff = new_backoff()
         while not stop.is_set():
@@ -156,7 +154,7 @@ class LaneConsumer(ABC):
     async def run_once(self) -> bool:
         """Handle one batch of events in a transaction, then acknowledge them in Redis.
 
-        Returns False, without handling anything, if this consumer is paused or is running in another process.
+        Returns False, without handling anything, if this lane is paused or is running in another process.
         """
         self._sink_call, self._is_idle, self._is_behind = SinkCall(), False, False
         try:
@@ -225,10 +223,10 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Move this consumer's Redis read position past events that it has already handled.
+        """Move this lane's Redis read position past events that it has already handled.
 
-        The consumer got these events from the in-memory cache, so Redis has not delivered them. If the
-        position cannot be moved, Redis delivers them later and the consumer discards them as duplicates.
+        The lane got these events from the in-memory cache, so Redis has not delivered them. If the position
+        cannot be moved, Redis delivers them later and the lane discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
@@ -236,9 +234,9 @@ class LaneConsumer(ABC):
             self._is_idle = self._cache.read(cached.events[-1].sequence + 1, 1) is None
 
     async def _recreate_group(self) -> None:
-        """Recreate this consumer's Redis consumer group after Redis has lost it.
+        """Recreate this lane's Redis consumer group after Redis has lost it.
 
-        The list of unacknowledged events is lost with the group. The consumer therefore goes back to its last
+        The list of unacknowledged events is lost with the group. The lane therefore goes back to its last
         saved position and reads the later events again, skipping duplicates.
         """
         async with self._conn.transaction():
@@ -253,7 +251,7 @@ class LaneConsumer(ABC):
         An entry is invalid if it is malformed, or if its sequence number is higher than any that Runlane has
         assigned.
         """
-        # Accepting such a number would move the consumer's saved position past real events.
+        # Accepting such a number would move the lane's saved position past real events.
         messages = [classify_entry(entry, self._accepts) for entry in entries]
         if any(message.sequence > self._max_sequence for message in messages):
             # Read this after the entries, because numbers are committed before they are published.
@@ -263,7 +261,7 @@ class LaneConsumer(ABC):
     async def _handle_idle(self, position: LanePosition) -> HandledBatch:
         """Check for missed events when Redis has no new ones, and handle any that are found.
 
-        An event is missed if Redis deletes it before this consumer reads it. It is then read from the outbox
+        An event is missed if Redis deletes it before this lane reads it. It is then read from the outbox
         table.
         """
         if position.published_seq > position.read_seq:
@@ -296,12 +294,12 @@ class LaneConsumer(ABC):
     async def _handle_in_order(
         self, position: LanePosition, batch: list[LaneMessage], *, is_new: bool
     ) -> HandledBatch:
-        """Pass consecutive events to the handler, and save the consumer's new position in the stream.
+        """Pass consecutive events to the sink, and save the lane's new position in the stream.
 
         A batch that has failed before is retried one event per call, to find the event that caused the
-        failure. If the handler raises, the error propagates and the transaction is rolled back.
+        failure. If the sink raises, the error propagates and the transaction is rolled back.
 
-        `is_new` is True if the consumer is reading these events for the first time.
+        `is_new` is True if the lane is reading these events for the first time.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)
@@ -329,7 +327,7 @@ class LaneConsumer(ABC):
         return done
 
     async def _limit_batch(self, messages: list[LaneMessage]) -> list[LaneMessage]:
-        """Shorten a batch to the number of events that the handler can process in one transaction."""
+        """Shorten a batch to the number of events that the sink can process in one transaction."""
         events = [message.event for message in messages if message.event]
         limit = await self._sink.get_batch_limit(self._conn, events) if len(events) > 1 else len(events)
         if limit == len(events):
@@ -339,11 +337,11 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
-        """Save this consumer's position in the event stream."""
+        """Save this lane's position in the event stream."""
 
     @abstractmethod
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return the events that this consumer has not received before, and remember them as received."""
+        """Return the events that this lane has not received before, and remember them as received."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
         fresh = await self._deduplicate(events)
@@ -363,7 +361,7 @@ class LaneConsumer(ABC):
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Record that this consumer failed to process a batch of events, and prepare the retry.
+        """Record that this lane failed to process a batch of events, and prepare the retry.
 
         If the batch had one event, that event uses up one of its attempts. A larger batch uses up no
         attempts, and its events are retried one at a time. If PostgreSQL or Redis is down, `error` is raised

@@ -1,4 +1,4 @@
-"""Storage of the events that a consumer could not handle (dead letters).
+"""Storage of dead letters.
 
 Each dead letter is stored as a database row and also copied to Redis. Redis keeps only one copy, even if the
 database transaction is rolled back and repeated.

@@ -15,7 +15,7 @@ NO_SEQUENCE: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class LaneMessage:
-    """One item that an event consumer has read: an event to handle, an event to skip or a malformed entry."""
+    """One item that a lane has read: an event to handle, an event to skip or a malformed entry."""
 
     sequence: int
     event: BusEvent | None = None  # None if the lane is not subscribed to it or cannot decode it.

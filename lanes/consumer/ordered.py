@@ -1,8 +1,7 @@
-"""An event consumer that handles events strictly in order.
+"""A lane that handles events strictly in order.
 
-A failing event blocks all later ones until it succeeds or is moved to the dead-letter table. The consumer
-saves the sequence number of the last event that it handled, and ignores any event up to that number as a
-duplicate.
+A failing event blocks all later ones until it succeeds or is moved to the dead-letter table. The lane saves
+the sequence number of the last event that it handled, and ignores any event up to that number as a duplicate.
 
 Source: event bridge specification, "Delivery guarantees: Ordering".
 """
@@ -64,7 +63,7 @@ class OrderedConsumer(LaneConsumer):
 
         Normally, the missing events are read from the outbox table and handled. However, if the Redis read
         covered only new entries (`is_new`), they may still be in Redis as unacknowledged entries. In that
-        case nothing is handled now, and the consumer's next read looks for them there.
+        case nothing is handled now, and the lane's next read looks for them there.
         """
         if is_new:
             self._pending_cursor = "0"

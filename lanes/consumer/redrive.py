@@ -1,7 +1,7 @@
-"""Carries out operators' requests to retry or delete the events that a consumer could not handle.
+"""Carries out operators' requests to redrive or purge dead letters.
 
-A retry (redrive) passes the event only to the consumer that failed, and bypasses the check for duplicates.
-Each retry runs in its own transaction, which also records the outcome.
+A redrive passes the event only to the lane that failed, and bypasses the check for duplicates. Each retry
+runs in its own transaction, which also records the outcome.
 """
 
 import asyncio
@@ -41,10 +41,10 @@ class Redriver:
         self._next_poll_at = 0.0
 
     async def poll(self) -> None:
-        """Carry out one batch of requests to retry or delete failed events (dead letters).
+        """Carry out one batch of requests to redrive or purge dead letters.
 
         Does nothing until the next poll is due. Temporary PostgreSQL and Redis errors are raised. Other
-        errors are only logged, so that one bad event cannot block the consumer.
+        errors are only logged, so that one bad event cannot block the lane.
         """
         now = asyncio.get_running_loop().time()
         if now < self._next_poll_at:
@@ -63,9 +63,9 @@ class Redriver:
             self._next_poll_at = now
 
     async def _redrive_next(self) -> bool:
-        """Retry the oldest failed event (dead letter) that an operator has asked to retry.
+        """Redrive the oldest dead letter that an operator has marked for it.
 
-        Returns False if there is no such event, or if the consumer is paused or is running in another
+        Returns False if there is no such dead letter, or if the lane is paused or is running in another
         process.
         """
         row = None
@@ -94,10 +94,10 @@ class Redriver:
         return True
 
     async def _deliver(self, row: dead_letters.DeadLetterRow) -> str | None:
-        """Pass a failed event to its handler again.
+        """Pass a dead letter's event to the sink again.
 
         Returns None on success. If the event has crashed the process too often, this returns an error message
-        and does not call the handler.
+        and does not call the sink.
         """
         await self._failures.record_crash()
         if await self._failures.mark_in_flight(row.bus_seq) >= MAX_ATTEMPTS:

@@ -1,4 +1,4 @@
-"""The entry point of a lane (event consumer), which opens its connections and runs its loop."""
+"""The entry point of a lane, which opens its connections and runs its loop."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -22,9 +22,9 @@ class LaneConfig:
 
 
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
-    """Run one event consumer until `stop` is set.
+    """Run one lane until `stop` is set.
 
-    An outage of PostgreSQL or Redis raises an exception, so that the caller can restart the consumer.
+    An outage of PostgreSQL or Redis raises an exception, so that the caller can restart the lane.
     """
     try:
         async with (

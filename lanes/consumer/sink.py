@@ -1,4 +1,4 @@
-"""The interface between an event consumer (lane) and its event handler."""
+"""The interface between a lane and its sink."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -8,11 +8,11 @@ from runlane.events import BusEvent, Lane
 
 
 class Sink(Protocol):
-    """The handler to which a lane (event consumer) passes its events.
+    """The handler to which a lane passes its events.
 
-    Events are redelivered after a failure or crash, so side effects must be idempotent or part of the
-    consumer's transaction. A handler must not commit that transaction. It must not modify an event either,
-    because other consumers may receive the same object.
+    Events are redelivered after a failure or crash, so side effects must be idempotent or part of the lane's
+    transaction. A sink must not commit that transaction. It must not modify an event either, because other
+    lanes may receive the same object.
 
     Source: event bridge specification, "Lanes".
     """
@@ -25,21 +25,21 @@ class Sink(Protocol):
     """Whether a newly added lane starts at the oldest retained event instead of the next one."""
 
     def accepts(self, event_type: str) -> bool:
-        """Return whether this handler wants events of this type. Other events are skipped."""
+        """Return whether this sink wants events of this type. Other events are skipped."""
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
         """Return how many events from the start of `events` fit in one short transaction (at least 1)."""
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return the events that this handler needs. By default, that is all of them.
+        """Return the events that this sink needs. By default, that is all of them.
 
-        Override this to save database writes: to detect duplicates, the consumer stores the id of every
-        returned event. An event that was left out once must also be left out if it is redelivered.
+        Override this to save database writes: to detect duplicates, the lane stores the id of every returned
+        event. An event that was left out once must also be left out if it is redelivered.
 
         This method is not called if `is_ordered` is set.
         """
         return events
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Handle events that this consumer has not handled before, given in sequence order."""
+        """Handle events that this lane has not handled before, given in sequence order."""

@@ -1,7 +1,7 @@
-"""An event consumer that carries on with later events when one fails, and retries that event later.
+"""A lane that carries on with later events when one fails, and retries that event later.
 
-Events can therefore finish out of order. To detect duplicates, the consumer records the id of each handled
-event in the table `lane_inbox`.
+Events can therefore finish out of order. To detect duplicates, the lane records the id of each handled event
+in the table `lane_inbox`.
 
 Source: event bridge specification, "Delivery guarantees: Retry".
 """
@@ -87,7 +87,7 @@ class UnorderedConsumer(LaneConsumer):
     async def _handle(
         self, position: LanePosition, messages: list[LaneMessage], retries: Container[int]
     ) -> HandledBatch:
-        """Handle a batch of redelivered and new events, and save this consumer's progress.
+        """Handle a batch of redelivered and new events, and save this lane's progress.
 
         New events are handled only up to the first gap in their sequence numbers. Events whose sequence
         numbers are in `retries` are handled one at a time.
@@ -122,7 +122,7 @@ class UnorderedConsumer(LaneConsumer):
     async def _deliver_all(
         self, done: HandledBatch, messages: list[LaneMessage], retries: Container[int]
     ) -> None:
-        """Pass events to the handler, as one batch where possible.
+        """Pass events to the sink, as one batch where possible.
 
         If the batch fails, its events are passed again one at a time. Events whose sequence numbers are in
         `retries` are always passed one at a time. Every event that needs no further attempt is added to
@@ -150,7 +150,7 @@ class UnorderedConsumer(LaneConsumer):
         return True
 
     async def _try_single(self, done: HandledBatch, message: LaneMessage) -> bool:
-        """Pass one event to the handler, or move it to the dead-letter table if it has failed too often.
+        """Pass one event to the sink, or move it to the dead-letter table if it has failed too often.
 
         Returns False if the event failed and must be retried later, and otherwise True.
         """

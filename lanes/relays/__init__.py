@@ -1,1 +1,1 @@
-"""Tasks that forward rows from PostgreSQL: events to Redis, and workflow requests to Temporal."""
+"""The relays, which forward rows from PostgreSQL: events to Redis, and commands to Temporal."""

@@ -1,10 +1,10 @@
-"""Slows the publishing of events from the outbox table to Redis when the consumers fall behind.
+"""Slows the relay when the lanes fall behind.
 
-This keeps a busy workspace from delaying the others. While events wait in the outbox, the publisher can take
-them from each workspace in turn. Once they are in Redis, their order is fixed.
+This keeps a busy workspace from delaying the others. While events wait in the outbox, the relay can take them
+from each workspace in turn. Once they are in Redis, their order is fixed.
 
-Publishing waits for a slow consumer only for a limited time. Redis may then delete events that the consumer
-has not read, and the consumer reads those from the outbox instead.
+Publishing waits for a slow lane only for a limited time. Redis may then delete events that the lane has not
+read, and the lane reads those from the outbox instead.
 """
 
 from datetime import timedelta
@@ -22,22 +22,22 @@ READ_LIMIT: Final = 3_000
 """Maximum number of events per relay iteration."""
 
 MIN_CAPACITY: Final = 1_000
-"""The consumers count as lagging once fewer than this many events may be published."""
+"""The lanes count as lagging once fewer than this many events may be published."""
 
 BRAKE_RATIO: Final = 0.8
-"""How far the slowest running consumer may lag, as a fraction of the stream's maximum length."""
+"""How far the slowest running lane may lag, as a fraction of the stream's maximum length."""
 
 MAX_BRAKE_TIME: Final = timedelta(minutes=1)
-"""How long the relay waits for a slow consumer before it lets Redis trim that consumer's unread events."""
+"""How long the relay waits for a slow lane before it lets Redis trim that lane's unread events."""
 
 MAX_LEAD: Final = 3_000
 """Number of events by which the stream may lead the slowest active lane."""
 
 MAX_PACED_LAG: Final = 10_000
-"""The relay does not slow down for a consumer that lags by more events than this."""
+"""The relay does not slow down for a lane that lags by more events than this."""
 
 MAX_PACE_TIME: Final = timedelta(seconds=1)
-"""After waiting this long for consumers to catch up, the relay publishes `PACED_LIMIT` events regardless."""
+"""After waiting this long for lanes to catch up, the relay publishes `PACED_LIMIT` events regardless."""
 
 PACED_LIMIT: Final = 500
 
@@ -58,7 +58,7 @@ class HoldReason(StrEnum):
 
 
 class Pacer:
-    """Limits how many events are published to Redis at a time, so that the consumers can keep up."""
+    """Limits how many events are published to Redis at a time, so that the lanes can keep up."""
 
     def __init__(self, cap: int) -> None:
         self._brake_lead = int(cap * BRAKE_RATIO)
@@ -87,8 +87,8 @@ class Pacer:
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
         """Return how many events can be published before Redis would have to delete unhandled ones.
 
-        Redis deletes the oldest events when the stream reaches its maximum length. If a slow consumer has
-        held up publishing for `MAX_BRAKE_TIME`, this allows `MIN_CAPACITY` events regardless.
+        Redis deletes the oldest events when the stream reaches its maximum length. If a slow lane has held up
+        publishing for `MAX_BRAKE_TIME`, this allows `MIN_CAPACITY` events regardless.
         """
         enough = min(MIN_CAPACITY, self._brake_lead)
         free = READ_LIMIT if bus.slowest is None else bus.slowest + self._brake_lead - last
@@ -106,7 +106,7 @@ class Pacer:
         return MIN_CAPACITY
 
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events may be published now: few or none if an active consumer is far behind."""
+        """Return how many events may be published now: few or none if an active lane is far behind."""
         # Waiting events stay in the outbox, where workspaces take turns, so a busy one does not delay the
         # others. Events that already have a sequence number are never held back: their order is fixed.
         capacity = READ_LIMIT if bus.slowest_active is None else bus.slowest_active + MAX_LEAD - last

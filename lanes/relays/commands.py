@@ -1,7 +1,7 @@
-"""The task that reads requests from the `commands` table and sends them to Temporal.
+"""The command relay, which sends commands to Temporal.
 
-A request starts a workflow, signals one or changes a schedule. Several processes can run this task at once. A
-request may be sent twice after a crash, so every Temporal call here is idempotent. A failed request is
+A command starts a workflow, signals one or changes a schedule. Several processes can run this task at once. A
+command may be sent twice after a crash, so every Temporal call here is idempotent. A failed command is
 retried with back-off and does not block the others.
 """
 
@@ -57,7 +57,7 @@ class RelayResult:
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
-    """Send Temporal the requests that are queued in the `commands` table, until `stop` is set.
+    """Send commands to Temporal until `stop` is set.
 
     A database outage raises an exception, so that the caller can restart this task.
     """
@@ -91,7 +91,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 
 
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
-    """Send one batch of requests from the `commands` table to Temporal. Failed ones are retried later."""
+    """Send one batch of commands to Temporal. Failed ones are retried later."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
@@ -117,7 +117,7 @@ class _SendContext:
 
 @dataclass(frozen=True, slots=True)
 class _SendError:
-    """The reason why a request to Temporal failed and must be retried.
+    """The reason why a command failed and must be retried.
 
     `is_expected` is False for an unexpected error, which is reported to monitoring.
     """

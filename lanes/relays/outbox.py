@@ -134,7 +134,7 @@ class OutboxRelay:
         self._renew_at = 0.0
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Publish events until `stop` is set. While another process is the publisher, wait to take over."""
+        """Publish events until `stop` is set. While another process is the relay, wait to take over."""
         async with listening(self._conn, names.OUTBOX_CHANNEL, self._on_notification):
             while not stop.is_set():
                 if await self._hold_lease():
@@ -174,7 +174,7 @@ class OutboxRelay:
             if clock() >= next_full_scan:
                 next_full_scan = clock() + FULL_SCAN_INTERVAL.total_seconds()
                 self._watermark.reset()
-            # Consumers need free Redis memory too, even if there is nothing to publish.
+            # Lanes need free Redis memory too, even if there is nothing to publish.
             if clock() >= next_memory_check:
                 next_memory_check = clock() + MEMORY_CHECK_INTERVAL.total_seconds()
                 self._chunk_size = PUBLISH_CHUNK_SIZE
@@ -198,8 +198,8 @@ class OutboxRelay:
     async def _free_memory(self) -> int:
         """Free Redis memory by deleting old events from the stream, and return the number deleted.
 
-        This first deletes the events that every running consumer has handled. If Redis is still full, it also
-        deletes unhandled events, which the consumers then read from the outbox table.
+        This first deletes the events that every running lane has handled. If Redis is still full, it also
+        deletes unhandled events, which the lanes then read from the outbox table.
         """
         newest = await self._publisher.get_newest()
         if newest is None:

@@ -1,1 +1,1 @@
-"""The event handlers (sinks), one for each consumer of the event stream."""
+"""The sinks, one for each lane."""

@@ -1,4 +1,4 @@
-"""The event consumer that appends audited events to the audit log in strict order."""
+"""The lane that appends audited events to the audit log in strict order."""
 
 from collections.abc import Sequence
 

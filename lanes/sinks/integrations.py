@@ -1,4 +1,4 @@
-"""The event consumer that queues events for delivery to integrations, such as webhooks.
+"""The lane that queues events for delivery to integrations.
 
 A Temporal workflow sends the queued events later. Tasks that subscribe to them are enqueued here too.
 """

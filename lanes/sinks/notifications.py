@@ -1,4 +1,4 @@
-"""The event consumer that turns events into notifications for users."""
+"""The lane that turns events into notifications for users."""
 
 from collections.abc import Sequence
 

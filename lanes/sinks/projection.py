@@ -1,4 +1,4 @@
-"""The event consumer that updates daily statistics and marks per-target result counts as outdated."""
+"""The lane that updates daily statistics and marks per-target result counts as outdated."""
 
 from collections.abc import Sequence
 

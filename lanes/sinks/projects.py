@@ -1,4 +1,4 @@
-"""The event consumer that updates which assets belong to each project (a rule-based set of assets)."""
+"""The lane that updates which assets belong to each project."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,1 +1,1 @@
-"""Background tasks that run in the same process as the event consumers."""
+"""Background tasks that run in the same process as the lanes."""

@@ -1,6 +1,6 @@
 """Background tasks that make large database changes in small chunks, one transaction per chunk.
 
-The tasks interrupt jobs when a no-scan period begins, apply bulk operations to jobs, update which assets
+The tasks interrupt jobs when a blackout window begins, apply bulk operations to jobs, update which assets
 belong to each project, and emit the events of finished runs. Any number of processes can run the tasks at
 once.
 """
@@ -37,7 +37,7 @@ async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def interrupt_all(pool: Pool) -> int:
-    """Requeue the running jobs that must stop because a no-scan period (blackout window) has begun.
+    """Requeue the running jobs that must stop because a blackout window has begun.
 
     Returns the number of jobs requeued.
     """
@@ -77,7 +77,7 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Update which assets belong to a project (a set of assets selected by rules).
+    """Update which assets belong to a project.
 
     One call checks one chunk of assets for one project. Returns False if no project has assets left to check.
     """

@@ -1,4 +1,4 @@
-"""The task that periodically saves each event consumer's statistics, such as its backlog, in PostgreSQL."""
+"""The task that periodically saves each lane's statistics, such as its backlog, in PostgreSQL."""
 
 import asyncio
 from contextlib import suppress
@@ -25,7 +25,7 @@ CLEANUP_INTERVAL: Final = timedelta(hours=1)
 
 
 async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> None:
-    """Periodically save the event consumers' counters to the database, and once more when `stop` is set."""
+    """Periodically save the lanes' counters to the database, and once more when `stop` is set."""
     clock, next_cleanup = asyncio.get_running_loop().time, 0.0
     async with stream.open_client(config.redis_url) as redis:
         while not stop.is_set():
@@ -38,7 +38,7 @@ async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> No
 
 
 async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, LaneCounters]) -> None:
-    """Add each consumer's in-memory event counts (handled, failed, etc.) to its totals in the database."""
+    """Add each lane's in-memory event counts (handled, failed, etc.) to its totals in the database."""
     for lane, counters in list(counters_by_lane.items()):
         pending = oldest_s = None
         with suppress(RedisError, OSError):

@@ -1,10 +1,10 @@
 """The background task that starts scans automatically in response to events.
 
-A scan definition can list events that trigger it. When such an event occurs, a request for a run is stored in
-the `commands` table. This task reads the request and starts the run.
+A scan definition can list events that trigger it. When such an event occurs, a command for a run is stored in
+the `commands` table. This task reads the command and starts the run.
 
-A request waits while its workspace has too many unfinished runs. It is retried after an unexpected error. If
-the run can never start, this task drops the request and emits an event that says so.
+A command waits while its workspace has too many unfinished runs. It is retried after an unexpected error. If
+the run can never start, this task drops the command and emits an event that says so.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
 async def start_triggered(pool: Pool) -> int:
     """Start one batch of the runs that events have triggered.
 
-    Returns the number of start requests processed, including any that were postponed or rejected.
+    Returns the number of commands processed, including any that were postponed or rejected.
     """
     # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:

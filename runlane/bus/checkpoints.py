@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The state that each event consumer (lane) keeps in PostgreSQL.
+"""The state that each lane keeps in PostgreSQL.
 
-It consists of the consumer's position in the event stream (checkpoint), the ids of the events that it has
-handled, its health, and whether it is paused.
+It consists of the lane's checkpoint, the ids of the events that it has handled, its health, and whether it is
+paused.
 """
 
 from collections.abc import Mapping, Sequence
@@ -47,13 +47,13 @@ _LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 
 
 async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused: bool) -> bool:
-    """Pause an event consumer (lane) after its current batch, or resume it.
+    """Pause a lane after its current batch, or resume it.
 
-    Returns False if the consumer was already in that state. A change is written to the audit log of every
+    Returns False if the lane was already in that state. A change is written to the audit log of every
     workspace.
 
-    A resumed consumer catches up on the events published during the pause, except those that have since
-    expired from the outbox.
+    A resumed lane catches up on the events published during the pause, except those that have since expired
+    from the outbox.
 
     Raises:
         NotFound: `lane.not_found`.
@@ -67,9 +67,7 @@ async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused
     is_lane = lane_checkpoints.c.lane == lane
     if not await query.execute(conn, statement.where(is_lane, ~_IS_PAUSED if paused else _IS_PAUSED)):
         if not await query.exists(conn, lane_checkpoints, is_lane):
-            raise not_found(
-                "lane", lane, "List the lanes (event consumers) with `runlane admin lane status`."
-            )
+            raise not_found("lane", lane, "List the lanes with `runlane admin lane status`.")
         return False
     action = AuditAction.LANE_PAUSE if paused else AuditAction.LANE_RESUME
     entry = AuditEntry(action, None, names.lane_subject(lane), ordinal=None, value=lane)
@@ -131,7 +129,7 @@ ORDER BY c.lane
 
 @dataclass(frozen=True, slots=True)
 class LaneReport:
-    """One event consumer's periodic statistics: the events processed since its last report, and its backlog.
+    """One lane's periodic statistics: the events processed since its last report, and its backlog.
 
     `pending` is the number of unacknowledged events, and `oldest_pending_s` is the age of the oldest. Both
     are None if Redis did not answer.
@@ -183,7 +181,7 @@ class BusStatus:
 
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:
-    """Add the event counts in a consumer's report to that consumer's totals in the database."""
+    """Add the event counts in a lane's report to that lane's totals in the database."""
     counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
     await conn.execute(
         _UPSERT_REPORT,
@@ -196,7 +194,7 @@ async def write_report(conn: Connection, lane_report: LaneReport) -> None:
 
 
 async def get_bus_status(conn: Connection) -> BusStatus:
-    """Return how many events are waiting to be published, and the health of each event consumer."""
+    """Return how many events are waiting to be published, and the health of each lane."""
     # Uses the indexes outbox_by_sequence, outbox_unsequenced and dead_letters_by_status.
     (bus,) = await conn.fetch(_BUS_STATUS)
     return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
@@ -235,7 +233,7 @@ _ADD_TO_INBOX: Final = f"{_ADD_NEW_TO_INBOX} ON CONFLICT DO NOTHING RETURNING ev
 
 @dataclass(frozen=True, slots=True)
 class CheckpointUpdate:
-    """An event consumer's new position, to be saved: it is done with all events up to `last_seq`.
+    """A lane's new position, to be saved: it is done with all events up to `last_seq`.
 
     `lost` is the number of events that it had to skip because they were deleted before it read them.
     """
@@ -247,9 +245,9 @@ class CheckpointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class LanePosition:
-    """An event consumer's progress through the event stream, as sequence numbers.
+    """A lane's progress through the event stream, as sequence numbers.
 
-    The consumer has read all events up to `read_seq`, and has finished handling all events up to `last_seq`.
+    The lane has read all events up to `read_seq`, and has finished handling all events up to `last_seq`.
 
     The table `lane_inbox` records the ids of handled events, to detect duplicates. It is consulted only for
     events after `inbox_start_seq`. Earlier events are always treated as duplicates.
@@ -265,10 +263,10 @@ class LanePosition:
 
 
 async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
-    """Create the row that stores an event consumer's position (checkpoint), if it is missing.
+    """Create the row that stores a lane's checkpoint, if it is missing.
 
-    The consumer starts at the oldest event in the outbox if `from_oldest` is set, and otherwise at the next
-    new event.
+    The lane starts at the oldest event in the outbox if `from_oldest` is set, and otherwise at the next new
+    event.
     """
     await conn.execute(_ENSURE, lane, from_oldest)
 
@@ -276,14 +274,14 @@ async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
 async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
     """Make PostgreSQL end this session if it is idle in a transaction for longer than `limit`.
 
-    If an event consumer hangs, this releases its lock, so that another instance can take over.
+    If a lane hangs, this releases its lock, so that another instance can take over.
     """
     timeout_ms = str(int(limit.total_seconds() * 1000))
     await conn.execute("SELECT set_config('idle_in_transaction_session_timeout', $1, false)", timeout_ms)
 
 
 async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
-    """Lock an event consumer (lane) for this transaction, and return its position in the event stream.
+    """Lock a lane for this transaction, and return its position in the event stream.
 
     Returns None if another process holds the lock.
     """
@@ -297,16 +295,13 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Move an event consumer back to its checkpoint, so that it reads all later events again.
-
-    The checkpoint is the sequence number up to which the consumer has handled every event.
-    """
+    """Move a lane back to its checkpoint, so that it reads all later events again."""
     statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 
 
 async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
-    """Record that a consumer has received these event ids, and return the ids that are new to it."""
+    """Record that a lane has received these event ids, and return the ids that are new to it."""
     if len(event_ids) >= MIN_OPTIMISTIC_INSERT:
         with suppress(asyncpg.UniqueViolationError):
             async with conn.transaction():
@@ -316,10 +311,10 @@ async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -
 
 
 async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:
-    """Save an event consumer's position in the stream, and record that the consumer is alive.
+    """Save a lane's position in the stream, and record that the lane is alive.
 
     The position never moves back: `progress.last_seq` is ignored if it is lower than the saved one.
-    `progress.lost` is added to the consumer's count of events that were deleted before it could read them.
+    `progress.lost` is added to the lane's count of events that were deleted before it could read them.
     """
     await conn.execute(_ADVANCE, lane, progress.last_seq, progress.entry_id, progress.lost, read_seq)
 

@@ -1,7 +1,7 @@
-"""Dead letters: events that a consumer (lane) could not handle.
+"""Storage of dead letters.
 
-Each dead letter is a database row, with a copy in Redis. An operator can ask to retry (redrive) or delete
-(purge) a dead letter. The request only sets the row's status, and the consumer does the work later.
+Each dead letter is a database row, with a copy in Redis. An operator can ask to redrive or purge a dead
+letter. The request only sets the row's status, and the lane does the work later.
 
 Malformed stream entries, such as those without a workspace or a known event type, are stored here too. They
 are called unroutable.
@@ -49,7 +49,7 @@ class DeadLetterStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HandlerFailure:
-    """How often a consumer failed to handle an event, and with what error.
+    """How often a lane failed to handle an event, and with what error.
 
     `error` must already be redacted. `first_at` is the time of the first failure, and defaults to now.
     """
@@ -61,7 +61,7 @@ class HandlerFailure:
 
 @dataclass(frozen=True, slots=True)
 class FailedEvent:
-    """An event that a consumer could not handle, to be stored as a dead letter.
+    """An event that a lane could not handle, to be stored as a dead letter.
 
     `entry_id` is its id in the Redis stream, or None if the event was read from the outbox.
     """
@@ -111,7 +111,7 @@ class PurgedDeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterFilter:
-    """Conditions that select failed events (dead letters). None matches any value."""
+    """Conditions that select dead letters. None matches any value."""
 
     ids: list[UUID] | None = None
     lane: str | None = None
@@ -190,7 +190,7 @@ async def create_unroutable(
 ) -> None:
     """Store a malformed Redis stream entry, such as one with an unknown event type, as a dead letter.
 
-    The entry is stored only once, even if several consumers report it.
+    The entry is stored only once, even if several lanes report it.
     """
     statement = (
         insert(dead_letters)
@@ -204,7 +204,7 @@ async def create_unroutable(
 
 
 async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
-    """Lock and return the oldest failed event that an operator has asked this consumer to retry, or None."""
+    """Lock and return this lane's oldest dead letter that is marked for a redrive, or None."""
     # Uses the index dead_letters_by_status.
     return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
@@ -250,16 +250,15 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
 
 
 async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
-    """Delete one batch of the failed events (dead letters) that an operator has marked for deletion.
+    """Delete one batch of the dead letters that an operator has marked for deletion.
 
-    Only those of the consumer `lane` are deleted. They are returned, so that the caller can delete their
-    copies in Redis.
+    Only those of `lane` are deleted. They are returned, so that the caller can delete their copies in Redis.
     """
     return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
 
 async def prune(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` old failed events (dead letters), and return how many were deleted.
+    """Delete up to `limit` old dead letters, and return how many were deleted.
 
     A dead letter expires once `RETENTION` has passed since its creation, or since its successful retry if it
     had one. In addition, each workspace keeps only its newest `MAX_PER_WORKSPACE` dead letters.
@@ -270,13 +269,13 @@ async def prune(conn: Connection, limit: int) -> int:
 async def list_dead_letters(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, page: PageRequest
 ) -> Page[DeadLetterRow]:
-    """List a workspace's failed events (dead letters)."""
+    """List a workspace's dead letters."""
     # Uses the index dead_letters_list.
     return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
 
 
 async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
-    """Return one failed event (dead letter), or raise `dead_letter.not_found`."""
+    """Return one dead letter, or raise `dead_letter.not_found`."""
     row = await query.fetch_optional(
         conn, _select(workspace_id, DeadLetterFilter([letter_id])), DeadLetterRow
     )
@@ -294,7 +293,7 @@ async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
 async def redrive(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Request a retry of the failed events (dead letters) that match `filters` and have the status `open`.
+    """Request a redrive of the dead letters that match `filters` and have the status `open`.
 
     One call marks at most `MAX_BATCH_SIZE` events, oldest first, and returns how many it marked.
 
@@ -314,7 +313,7 @@ async def redrive(
 async def purge(
     conn: Connection, workspace_id: UUID | None, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Request the deletion of the failed events (dead letters) that match `filters`.
+    """Request the deletion of the dead letters that match `filters`.
 
     One call marks at most `MAX_BATCH_SIZE` events, oldest first, and returns how many it marked. Pass None as
     `workspace_id` to select malformed stream entries, which belong to no workspace. Their deletion is not

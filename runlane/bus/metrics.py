@@ -20,7 +20,7 @@ _LANE_GAUGES: Final[Mapping[str, tuple[str, Callable[[LaneStatus], float | None]
 
 
 def bus_metrics(bus: BusStatus) -> Iterator[Metric]:
-    """Yield the Prometheus metrics of the outbox and of each event consumer, as totals over all processes."""
+    """Yield the Prometheus metrics of the outbox and of each lane, as totals over all processes."""
     yield GaugeMetricFamily("bridge_outbox_unpublished", "Events not yet on the stream.", bus.unpublished)
     yield GaugeMetricFamily(
         "bridge_outbox_oldest_seconds", "Age of the oldest unpublished event.", bus.oldest_unpublished_s

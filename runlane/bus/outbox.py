@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The transactional outbox: the table in which all events are stored before they are published to Redis.
 
-An event is inserted in the same transaction as the change that it reports. A background task later gives it a
+An event is inserted in the same transaction as the change that it reports. The relay later gives it a
 sequence number (`bus_seq`) and publishes it. The numbers have no gaps.
 
 One row of the table `outbox_batches` holds several events that were inserted together. The view `outbox`
@@ -89,7 +89,7 @@ async def insert(
     Duplicates are not detected. Code that may be retried should therefore call this only when it has actually
     changed the database.
 
-    With `notify`, the publishing task is woken on commit. Otherwise it finds the events within half a second.
+    With `notify`, the relay is woken on commit. Otherwise it finds the events within half a second.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -139,7 +139,7 @@ async def _insert(conn: Connection, rows: Sequence[NewRow], announced_count: int
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """The progress of event delivery: what is waiting to be published, and how far the consumers have read.
+    """The progress of event delivery: what is waiting to be published, and how far the lanes have read.
 
     The task that publishes events to Redis uses it to decide how many to publish next.
     """
@@ -155,10 +155,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """How many events a consumer may fall behind before the publisher stops slowing down for it.
+    """How many events a lane may fall behind before the relay stops slowing down for it.
 
-    `live` applies to consumers that are running, as shown by a recent heartbeat. `active` applies to
-    consumers that are making progress, as shown by a position saved in the last few seconds.
+    `live` applies to lanes that are running, as shown by a recent heartbeat. `active` applies to lanes that
+    are making progress, as shown by a position saved in the last few seconds.
     """
 
     live: int
@@ -187,8 +187,7 @@ class SequencedBatch:
 class Watermark:
     """Remembers the outbox row id up to which every event already has a sequence number.
 
-    The publishing task searches for new events only above this id, because searching the whole table can be
-    slow.
+    The relay searches for new events only above this id, because searching the whole table can be slow.
 
     Transactions can commit rows out of id order. The watermark therefore moves past an id only after every
     transaction that could still commit that id has ended.
@@ -204,8 +203,8 @@ class Watermark:
     def observe_snapshot(self, bus: BusSnapshot) -> None:
         """Move the watermark forward, if the transactions that could commit rows below it have ended.
 
-        The watermark (`last_id`) is the outbox row id above which the publisher searches for new events.
-        `bus` shows which transactions may still be running.
+        The watermark (`last_id`) is the outbox row id above which the relay searches for new events. `bus`
+        shows which transactions may still be running.
         """
         if not bus.has_more:
             self._sequenced_id = max(self._sequenced_id, self._highest_id)
@@ -336,7 +335,7 @@ OLDEST_UNPUBLISHED_AT: Final = """least(
 async def read_snapshot(
     conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
 ) -> BusSnapshot:
-    """Check whether events are waiting to be published to Redis, and how far the consumers have read.
+    """Check whether events are waiting to be published to Redis, and how far the lanes have read.
 
     To save time, only outbox rows with ids above `after_id` are searched for new events.
     """

@@ -1,6 +1,6 @@
-"""Counts of failed attempts to handle an event, kept in one Redis hash per consumer (lane).
+"""Counts of failed attempts to handle an event, kept in one Redis hash per lane.
 
-Crashes count as failures too. Before a consumer retries an event, it marks the event as "in flight". If the
+Crashes count as failures too. Before a lane retries an event, it marks the event as "in flight". If the
 process then crashes, the next process finds the mark and counts a failure.
 
 If Redis loses the counts, an event only gets extra retries.
@@ -52,9 +52,9 @@ class FailureHistory:
 
 
 class FailureTracker:
-    """Counts in Redis how often one event consumer has failed to handle each event.
+    """Counts in Redis how often one lane has failed to handle each event.
 
-    Only the instance that holds the consumer's lock updates the counts.
+    Only the instance that holds the lane's lock updates the counts.
     """
 
     def __init__(self, redis: Redis, lane: str, kind: str = "failures") -> None:
@@ -80,7 +80,7 @@ class FailureTracker:
         return await self._call_or_reset(mark)
 
     async def clear_in_flight(self) -> None:
-        """Remove the Redis marker that says which event this consumer is handling. Ignore Redis errors.
+        """Remove the Redis marker that says which event this lane is handling. Ignore Redis errors.
 
         If the marker stayed, a later crash would be blamed on that event.
         """
@@ -116,7 +116,7 @@ class FailureTracker:
         return await self._call_or_reset(read)
 
     async def filter_failed(self, sequences: Sequence[int]) -> set[int]:
-        """Return those of `sequences` whose events this consumer has failed to handle at least once."""
+        """Return those of `sequences` whose events this lane has failed to handle at least once."""
         if not sequences:
             return set()
         fields = [str(sequence) for sequence in sequences]

@@ -201,7 +201,7 @@ class PendingEntry:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCopy:
-    """The copy in Redis of an event that a consumer could not handle (a dead letter).
+    """The copy in Redis of a dead letter.
 
     `key` identifies the dead letter, so that it is not copied twice. `workspace_id` may be None if the event
     could not be decoded.
@@ -352,7 +352,7 @@ class StreamPublisher:
     async def delete_stream(self, last: int) -> None:
         """Delete the Redis event stream if its newest entry still has the sequence number `last`.
 
-        This also deletes the stream's consumer groups, which the event consumers then recreate.
+        This also deletes the stream's consumer groups, which the lanes then recreate.
         """
         newest = await self.get_newest()
         if newest is not None and newest.sequence == last:
@@ -467,7 +467,7 @@ async def _execute(connection: AbstractConnection, commands: Sequence[bytes]) ->
 
 
 class LaneReader:
-    """Reads the Redis event stream for one event consumer (lane), through a Redis consumer group.
+    """Reads the Redis event stream for one lane, through a Redis consumer group.
 
     Every process reads under the same Redis consumer name. A process that takes over therefore receives the
     entries that the previous one did not acknowledge.
@@ -492,7 +492,7 @@ class LaneReader:
     async def wait(self, max_wait: timedelta) -> None:
         """Wait until the Redis event stream has grown since the previous call, or for at most `max_wait`.
 
-        This consumes no entries, so it is safe to call without holding the event consumer's lock.
+        This consumes no entries, so it is safe to call without holding the lane's lock.
         """
         block_ms = int(max_wait.total_seconds() * 1000)
         await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)
@@ -581,7 +581,7 @@ class LaneReader:
             await self._redis.xack(names.EVENT_STREAM, self._lane, *entry_ids)
 
     async def copy_dead_letter(self, copy: DeadLetterCopy) -> bool:
-        """Store a copy of a failed event (dead letter) in Redis. Idempotent.
+        """Store a copy of a dead letter in Redis. Idempotent.
 
         Returns False if Redis rejects the copy with an error that a retry cannot fix.
         """
@@ -597,7 +597,7 @@ class LaneReader:
         await self._try_dlq_command(key, self._delete_copy(keys=_dlq_keys(workspace_id), args=[key]))
 
     async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
-        """Await a Redis command that writes or deletes a failed event, and return whether it succeeded.
+        """Await a Redis command that writes or deletes a dead letter, and return whether it succeeded.
 
         A permanent error is logged, and False is returned. A temporary error is raised.
         """
@@ -612,7 +612,7 @@ class LaneReader:
 
 
 async def get_pending_summary(redis: Redis, lane: str) -> tuple[int | None, float | None]:
-    """Return `(count, age of the oldest in seconds)` for a consumer's unacknowledged stream entries.
+    """Return `(count, age of the oldest in seconds)` for a lane's unacknowledged stream entries.
 
     Both are None if its Redis consumer group does not exist. The age is also None if the count is 0.
     """

@@ -1,4 +1,4 @@
-"""The `runlane demo` command, which scans a local test network and checks the results.
+"""The `runlane demo` command, which scans the lab and checks the results.
 
 The demo also uses security advisories to find vulnerable software on that network.
 """

@@ -1,4 +1,4 @@
-"""Scan the lab (a local test network) through the API, and read the results to check them."""
+"""Scan the lab through the API, and read the results to check them."""
 
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.lab.manifest import (
@@ -24,7 +24,7 @@ def has_browser(client: ApiClient) -> bool:
 
 
 def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name: str = "demo") -> str:
-    """Start a scan of the local test network's domain and return the run ID.
+    """Start a scan of the lab's domain and return the run ID.
 
     The run includes a screenshot step if the expected results (`manifest`) include screenshots.
     """
@@ -43,14 +43,14 @@ def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name:
 
 
 def target_id(client: ApiClient, manifest: LabManifest) -> str:
-    """Return the ID of the target for the local test network's domain, creating it if necessary."""
+    """Return the ID of the target for the lab's domain, creating it if necessary."""
     known = list(client.items("/v1/targets", {"value": manifest.target}))
     target = known[0] if known else client.post("/v1/targets", {"value": manifest.target})
     return str(target["id"])
 
 
 def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
-    """Fetch everything that scans have found on the local test network."""
+    """Fetch everything that scans have found on the lab."""
     query = {"target": target_id(client, manifest)}
     inventory = Inventory()
     for asset in client.items("/v1/assets", query):

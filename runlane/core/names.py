@@ -148,12 +148,12 @@ def run_workflow_id(run_id: UUID) -> str:
 
 
 def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
-    """Return the id of a shard: a child workflow that runs part of the jobs of a large scan step."""
+    """Return the workflow id of a shard."""
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
 
 
 def sweep_schedule_id(sweep: str) -> str:
-    """Return the id of the Temporal schedule that runs a periodic maintenance task (sweep).
+    """Return the id of the Temporal schedule that runs a sweep.
 
     The ids of the sweep's workflows start with this id.
     """
@@ -178,7 +178,7 @@ def firing_workflow_id(schedule_id: UUID) -> str:
 def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None) -> str:
     """Return the name of a Temporal task queue for the scan workers that belong to one workspace.
 
-    Each combination of `toolset` (a group of scan tools) and internal network has its own queue.
+    Each combination of `toolset` and internal network has its own queue.
     """
     network = f"{NETWORK_PART}{network_id}" if network_id else ""
     return f"{SCAN_QUEUE_PREFIX}{workspace_id}{network}.{toolset}"
@@ -187,7 +187,7 @@ def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None)
 def shared_scan_queue(toolset: str) -> str:
     """Return the name of a Temporal task queue for shared scan workers, which serve all workspaces.
 
-    There is one queue per group of scan tools (`toolset`).
+    There is one queue per toolset.
     """
     return f"{SHARED_QUEUE_PREFIX}{toolset}"
 

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""A transactional outbox for requests to Temporal, which are stored in the `commands` table.
+"""A transactional outbox for commands, which are stored requests to Temporal.
 
-A request starts a workflow, signals a workflow or updates a schedule. It is inserted in the transaction that
-causes it, and a background task sends it later. All requests are idempotent, so sending one twice is
+A command starts a workflow, signals a workflow or updates a schedule. It is inserted in the transaction that
+causes it, and the command relay sends it later. All commands are idempotent, so sending one twice is
 harmless.
 
 A "nudge" is a signal that tells a workflow to reload its state from the database. The first nudge queues the
@@ -30,7 +30,7 @@ from runlane.db.tables.runs import commands, job_histories
 
 
 class CommandKind(StrEnum):
-    """The types of request to Temporal that can be queued in the `commands` table."""
+    """The types of command."""
 
     START_RUN = "start_run"
     NUDGE = "nudge"
@@ -55,7 +55,7 @@ class OpenRun:
 
 @dataclass(frozen=True, slots=True)
 class TemporalCommand:
-    """A request to Temporal that was queued in the database and is due to be sent."""
+    """A command that is due to be sent."""
 
     command_id: int
     kind: CommandKind
@@ -115,9 +115,9 @@ WHERE commands.id = u.id
 
 
 async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
-    """Queue a request to start or restart a run's Temporal workflow, and return the request's id.
+    """Queue a command to start or restart a run's Temporal workflow, and return the command's id.
 
-    The current trace context is stored with the request, so that the workflow continues the caller's trace.
+    The current trace context is stored with the command, so that the workflow continues the caller's trace.
     """
     values: dict[str, object] = {"due_at": query.clock_timestamp() + timedelta(seconds=delay_s)}
     if traceparent := tracing.current_traceparent():
@@ -126,17 +126,17 @@ async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, d
 
 
 async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
-    """Queue a request to copy a schedule from the database to Temporal, and return the request's id."""
+    """Queue a command to copy a schedule from the database to Temporal, and return the command's id."""
     return await _enqueue(conn, workspace_id, CommandKind.SCHEDULE, names.schedule_id(schedule_id))
 
 
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Queue a request to start a Temporal workflow that launches a postponed scheduled scan.
+    """Queue a command to start a Temporal workflow that launches a postponed scheduled scan.
 
     The workflow waits for the schedule's previous scan to end, and then starts the new one. Returns the
-    request's id.
+    command's id.
     """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
@@ -153,9 +153,9 @@ async def _enqueue(
 
 
 async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[TemporalCommand]:
-    """Lock and return up to `limit` queued Temporal requests that are due to be sent.
+    """Lock and return up to `limit` commands that are due to be sent.
 
-    Requests that another process has locked are skipped. The caller sends each request, and then marks it as
+    Requests that another process has locked are skipped. The caller sends each command, and then marks it as
     done or postpones it. If the caller crashes, its locks are released and another process takes over.
     """
     return [_to_command(row) for row in await conn.fetch(_CLAIM_DUE, limit, kinds)]
@@ -167,7 +167,7 @@ async def mark_done(conn: Connection, command_ids: Sequence[int]) -> None:
 
 
 async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: float) -> None:
-    """Record the errors of queued Temporal requests that failed, and schedule their retries.
+    """Record the errors of commands that failed, and schedule their retries.
 
     The delay starts at 0.5 s and doubles with each failure, up to `max_delay_s`.
     """
@@ -176,9 +176,9 @@ async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: flo
 
 
 async def park(conn: Connection, errors: Mapping[int, str]) -> None:
-    """Schedule retries of queued Temporal requests that failed with an unexpected error.
+    """Schedule retries of commands that failed with an unexpected error.
 
-    `errors` maps request ids to error messages. The requests are flagged as "parked" for monitoring, and
+    `errors` maps command ids to error messages. The commands are flagged as "parked" for monitoring, and
     their retry delay grows up to `MAX_PARKED_DELAY_S`.
     """
     if errors:
@@ -191,7 +191,7 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Record that a run's Temporal workflow has started, so that its queued start request is not sent.
+    """Record that a run's Temporal workflow has started, so that its queued start command is not sent.
 
     The API calls this after it has started the workflow itself, which is faster than waiting for the queue.
     Idempotent.
@@ -265,24 +265,24 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 
 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue signals that tell Temporal workflows to reload their state from the database.
+    """Queue nudges for workflows.
 
     Call this in the transaction that changes the state. It locks each workflow's database row, so that the
-    reload waits for the commit. A workflow that already has such a signal pending does not get a second one.
-    Returns the number of signals queued.
+    reload waits for the commit. A workflow that already has a nudge pending does not get a second one.
+    Returns the number of nudges queued.
     """
-    # To avoid deadlocks, parent workflows' rows are locked before child workflows' rows, each in id order.
+    # To avoid deadlocks, runs' rows are locked before shards' rows, each in id order.
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue signals that tell Temporal workflows to reload their state, without waiting for row locks.
+    """Queue nudges without waiting for row locks.
 
     Use this instead of `nudge` if the transaction has locked job rows, because waiting could then deadlock.
-    Returns the number of signals queued.
+    Returns the number of nudges queued.
     """
-    # A workflow with a pending signal is skipped, unless another transaction has locked its row. Such a
-    # workflow might handle the pending signal before this transaction commits, so it needs another signal.
+    # A workflow with a pending nudge is skipped, unless another transaction has locked its row. Such a
+    # workflow might handle the pending nudge before this transaction commits, so it needs another nudge.
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
@@ -305,9 +305,9 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Queue signals that tell the Temporal workflows of these runs to reload their state from the database.
+    """Queue nudges for the workflows of these runs.
 
-    Child workflows are signalled too. A workflow that already has such a signal pending is skipped. Returns
-    the number of signals queued.
+    Shards are nudged too. A workflow that already has a nudge pending is skipped. Returns the number of
+    nudges queued.
     """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

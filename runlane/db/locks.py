@@ -28,7 +28,7 @@ SELECT pg_advisory_xact_lock({_INVENTORY_NAMESPACE}, key) FROM (
 
 
 def lane_consumer(lane: str) -> str:
-    """Return the name of the advisory lock that lets only one process run a given event consumer ("lane")."""
+    """Return the name of the advisory lock that lets only one process run a given lane."""
     return f"lane.{lane}"
 
 
@@ -75,7 +75,7 @@ async def try_lock(conn: Connection, name: str) -> bool:
 
 
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
-    """Lock the stored scan results (the inventory) of these targets until the transaction ends.
+    """Lock the inventory of these targets until the transaction ends.
 
     This takes one advisory lock per target, in a fixed order to prevent deadlocks. It includes the targets
     that contain these, so two targets that share an asset also share a lock.

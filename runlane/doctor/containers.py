@@ -1,4 +1,4 @@
-"""Checks of the container engine that runs containerized scan tools (connectors)."""
+"""Checks of the container engine that runs connectors."""
 
 from collections.abc import Collection
 from typing import Final

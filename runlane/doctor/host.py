@@ -27,7 +27,7 @@ def check_installation(settings: Settings) -> list[CheckResult]:
 
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
-    """Check which groups of scan tools (toolsets) can run on this host. A missing one is not a failure."""
+    """Check which toolsets can run on this host. A missing one is not a failure."""
     slots = {str(TOOLS[name].toolset): 1 for name in PROGRAMS}
     with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
         async with Launcher() as launcher:

@@ -144,7 +144,7 @@ async def check_relay(settings: Settings) -> list[CheckResult]:
         ),
         "Events have been waiting to be published for over a minute.": progress.are_events_delayed,
         "Queued requests to Temporal have been waiting for over a minute.": progress.are_commands_delayed,
-        f"Event consumers (lanes) are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
+        f"Lanes are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
     }
     if detail := " ".join(text for text, applies in problems.items() if applies):
         return [

@@ -236,7 +236,7 @@ async def _round_trip(storage: Storage) -> None:
 
 
 async def check_bus(settings: Settings) -> list[CheckResult]:
-    """Check for unpublished events and lagging event consumers. Skipped if PostgreSQL is unreachable."""
+    """Check for unpublished events and lagging lanes. Skipped if PostgreSQL is unreachable."""
     if not settings.database_system_url:
         return []
     try:

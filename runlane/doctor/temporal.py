@@ -1,4 +1,4 @@
-"""Checks of Temporal's configuration, the maintenance schedules and the scan workers' proxy to Temporal."""
+"""Checks of Temporal's configuration, the sweeps' schedules and the gateway."""
 
 import asyncio
 import re
@@ -195,7 +195,7 @@ async def _delete(client: Client, ids: list[str]) -> None:
 
 
 async def check_sweeps(settings: Settings) -> list[CheckResult]:
-    """Check for missing, paused or failing maintenance schedules. Skipped if Temporal is unreachable."""
+    """Check for missing, paused or failing sweep schedules. Skipped if Temporal is unreachable."""
     if not settings.temporal_address:
         return []
     try:
@@ -254,8 +254,8 @@ async def check_run_workflows(settings: Settings) -> list[CheckResult]:
 async def check_gateway(settings: Settings) -> list[CheckResult]:
     """Check that calls without a token are rejected at the address where scan workers reach Temporal.
 
-    Scan workers must connect through Runlane's authenticating proxy (the gateway). A direct connection would
-    give them unrestricted access to Temporal.
+    Scan workers must connect through Runlane's gateway. A direct connection would give them unrestricted
+    access to Temporal.
     """
     address = settings.gateway_address
     code, reason = await _call_without_token(address)

@@ -1,4 +1,4 @@
-"""Rules for an event's severity, and for combining similar events into one summary message (a digest).
+"""Rules for an event's severity, and for combining similar events into one digest.
 
 The rules apply both to users' notifications and to chat integrations. Events are similar if they
 have the same type and belong to the same run. In each time window, the first few similar events are sent
@@ -22,7 +22,7 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many new events to send as separate messages. The rest go into one summary (a digest).
+    """Return how many new events to send as separate messages. The rest go into one digest.
 
     In a burst of similar events, only the first `DIGEST_THRESHOLD` are sent separately.
 

@@ -47,9 +47,9 @@ def _render_row(leaf: Leaf[Payload]) -> str:
 
 
 def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
-    """Return whether an event consumer (`lane`) acts on an event type (`leaf`) that it receives.
+    """Return whether a lane acts on an event type that it receives.
 
-    For example, the audit consumer ignores event types that are not stored in the audit log.
+    For example, the audit lane ignores event types that are not stored in the audit log.
     """
     if lane is Lane.AUDIT:
         return leaf.policy.persist

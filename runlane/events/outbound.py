@@ -1,4 +1,4 @@
-"""The JSON body that is sent to integrations, such as webhooks, for an event.
+"""The JSON body that is sent to integrations for an event.
 
 Only explicitly listed fields are included, so that new internal metadata cannot leak to external systems.
 

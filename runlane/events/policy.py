@@ -1,4 +1,4 @@
-"""Where events go: the consumers that subscribe to them, their severities, and which ones are audited."""
+"""Where events go: the lanes that subscribe to them, their severities, and which ones are audited."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ class EventPolicy:
 
 
 class Lane(StrEnum):
-    """The names of the event consumers (lanes). Each has its own Redis consumer group and event handler."""
+    """The names of the lanes. Each has its own Redis consumer group and sink."""
 
     AUDIT = "audit"
     PROJECTION = "projection"

@@ -70,7 +70,7 @@ def event_schemas() -> str:
 
 
 def asyncapi_document() -> str:
-    """Render an AsyncAPI 3 description of the event stream, its messages and its consumers."""
+    """Render an AsyncAPI 3 description of the event stream, its messages and its lanes."""
     operations: Document = {"publish": _operation("send", list(LEAVES))}
     for lane in Lane:
         subscribed = [name for name in LEAVES if is_subscribed(lane, name)]

@@ -42,7 +42,7 @@ _COMMANDS: Final = "ExecuteCommands"
 _ACTIVITY: Final = "activity"
 _NEXUS: Final = "nexus"
 _MAX_WORKERS_PER_HEARTBEAT: Final = 16
-"""The most Temporal workers that one heartbeat may describe. A host runs one for each group of tools."""
+"""The most Temporal workers that one heartbeat may describe. A host runs one for each toolset."""
 
 MessageT = TypeVar("MessageT", bound=Message)
 Rewrite = Callable[[bytes, GatewayCaller], bytes]

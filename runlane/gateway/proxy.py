@@ -64,7 +64,7 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """The worker that is polling, and the group of scan tools whose task queue it polls.
+        """The worker that is polling, and the toolset whose task queue it polls.
 
         None if this call is not a poll for an activity task.
         """

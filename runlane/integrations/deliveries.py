@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queue of messages (deliveries) for integrations such as webhooks and Slack.
+"""The queue of deliveries for integrations.
 
-A delivery carries either one event or a summary of many events (a digest). The integration's row is locked
-while deliveries are added. During that time, the integration cannot be disabled and its digests are not sent.
+A delivery carries either one event or a digest. The integration's row is locked while deliveries are added.
+During that time, the integration cannot be disabled and its digests are not sent.
 
 Each integration has one Temporal workflow that sends its deliveries. The workflow's next start time is stored
 in `integrations.wakeup_at`. Adding a delivery that is due sooner makes that time earlier. A running workflow
@@ -225,12 +225,12 @@ async def _lock_subscribers(
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
-    """For each event, queue one message (delivery) per integration that subscribes to the event.
+    """For each event, queue one delivery per integration that subscribes to the event.
 
     This also schedules the Temporal workflows that send the messages.
 
-    For a chat, many similar events are combined into one summary message (a digest). The digest has the
-    id of the first of these events, and shows the most severe one.
+    For a chat, many similar events are combined into one digest. The digest has the id of the first of these
+    events, and shows the most severe one.
     """
     matches = await _lock_subscribers(conn, events)
     if not matches:
@@ -377,7 +377,7 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
-    """Decide which events to combine into summary messages (digests) instead of sending them one by one.
+    """Decide which events to combine into digests instead of sending them one by one.
 
     Events with the same workspace, type and run are counted in fixed time windows. Once a window has too many
     events, further ones go into its digest. Events from bulk actions always go into the digest.

@@ -29,7 +29,7 @@ class IntegrationKind(StrEnum):
 
 
 class DeliveryState(StrEnum):
-    """The state of a message (delivery) to an integration, such as pending or skipped."""
+    """The state of a delivery to an integration, such as pending or skipped."""
 
     PENDING = "pending"
     DELIVERED = "delivered"
@@ -38,7 +38,7 @@ class DeliveryState(StrEnum):
 
 
 class DeliveryOutcome(StrEnum):
-    """The outcome of one attempt to send a message to an integration."""
+    """The outcome of one attempt to send a delivery."""
 
     ACCEPTED = "accepted"
     TRANSIENT_FAILURE = "transient_failure"

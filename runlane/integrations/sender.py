@@ -1,4 +1,4 @@
-"""Bookkeeping before and after a message (a delivery) is sent to an integration such as Slack.
+"""Bookkeeping before and after a delivery is sent to an integration.
 
 Before sending, a process reserves the delivery. The reservation expires, so if the process crashes, another
 one sends the delivery again. Crashes do not use up the delivery's retries.

@@ -14,4 +14,8 @@ Terms:
     slot: The row that groups the claims about one fact and stores their reconciled value.
     pack: A workspace's YAML definition of subjects, products and predicates.
     model: The optional language model.
+    document: One version of a file or URL. It is split into a tree of sections, called nodes.
+    extraction: Finding the claims in a document.
+    bundle: The validated claims or metadata from one part of a document.
+    patch: A manual correction.
 """

@@ -1,6 +1,6 @@
-"""Storage of claims: the statements found in documents, such as "CVE-2024-1234 has high severity".
+"""Storage of claims, such as "CVE-2024-1234 has high severity".
 
-This module also stores alternative names (aliases) of vulnerabilities and products.
+This module also stores aliases of vulnerabilities and products.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -81,13 +81,13 @@ async def activate(
 ) -> None:
     """Make a document the current version of its security advisory.
 
-    The statements extracted from the document replace those of the previous version. `bundles` has the new
-    statements, keyed by the ID of the document section that they came from. The document is skipped if it is
-    older than the current version or comes from a less authoritative publisher.
+    The claims extracted from the document replace those of the previous version. `bundles` has the new
+    claims, keyed by the ID of the node that they came from. The document is skipped if it is older than the
+    current version or comes from a less authoritative publisher.
 
     Raises:
-        MalformedDocument: The document has too many statements, or would replace a range of affected
-            versions with one that cannot be parsed.
+        MalformedDocument: The document has too many claims, or would replace a range of affected versions
+            with one that cannot be parsed.
     """
     source = await get_source(session, doc.source_id)
     same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)
@@ -106,7 +106,7 @@ async def activate(
     )
     if (total := sum(len(each.candidates) + len(each.aliases) for each in bundles.values())) > MAX_CLAIMS:
         raise MalformedDocument(
-            f"The document yields {total} extracted statements (claims), but the limit is {MAX_CLAIMS}. "
+            f"The document yields {total} claims, but the limit is {MAX_CLAIMS}. "
             "Split it into smaller documents."
         )
     await _require_readable_ranges(session, doc, bundles.values())
@@ -195,10 +195,9 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
 async def _write_claims(
     session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
 ) -> list[UUID]:
-    """Store the statements extracted from a document, such as "CVE-2024-1234 has high severity".
+    """Store a document's claims.
 
-    If a statement is repeated, only its first occurrence is stored. Returns the IDs of the facts that the
-    statements are about, such as the severity of CVE-2024-1234.
+    If a claim is repeated, only its first occurrence is stored. Returns the IDs of their slots.
     """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:
@@ -240,7 +239,7 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
 
 
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
-    """Return the IDs of the facts, such as a CVE's severity, that one file or URL gives a value for."""
+    """Return the IDs of the slots that one file or URL gives a value for."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
     return await query.fetch_values(session.conn, statement.distinct())
 
@@ -259,9 +258,9 @@ async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str])
 async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
     """Record that `name` is another name for `target`, which is a product or an advisory ID.
 
-    Everything known about `name` moves to `target`: the statements from documents and the values that
-    analysts set by hand. `name` must not be an alias already. Returns the IDs of the facts whose values must
-    be recomputed.
+    Everything known about `name` moves to `target`: the claims from documents and the values that analysts
+    set by hand. `name` must not be an alias already. Returns the IDs of the facts whose values must be
+    recomputed.
     """
     await session.update(names, names.c.type == kind, names.c.target == name, target=target)
     binding = insert(names).values(workspace_id=session.workspace_id, type=kind, name=name, target=target)

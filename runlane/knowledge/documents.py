@@ -135,7 +135,7 @@ async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) 
 
 
 async def store_content(session: Session, source_id: UUID, content: bytes) -> UUID:
-    """Store `content` as the latest version (document) of a file or URL. Return the document's ID."""
+    """Store `content` as the latest document of a file or URL. Return the document's ID."""
     statement = (
         insert(docs)
         .values(

@@ -1,10 +1,10 @@
-"""Extraction of statements such as "CVE-2024-1234 affects nginx before 1.4" from prose.
+"""Extraction of claims such as "CVE-2024-1234 affects nginx before 1.4" from prose.
 
 Regular expressions find each value, such as the version, and the advisory and product that it refers to. If a
 language model is configured, it only decides what such a value means, for example whether the version is
 vulnerable or fixed.
 
-This module also validates extracted statements, both from prose and from JSON documents.
+This module also validates candidates, both from prose and from JSON documents.
 """
 
 import re
@@ -68,7 +68,7 @@ _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", 
 class OpenQuestion:
     """A multiple-choice question that asks the language model to interpret a passage of a document.
 
-    `candidates` maps each answer to the statement that is extracted if the model gives that answer.
+    `candidates` maps each answer to the candidate that is extracted if the model gives that answer.
     """
 
     question: Question
@@ -142,7 +142,7 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Turn a regular expression match into a statement such as "CVE-2024-1234 is fixed in nginx 1.4".
+        """Turn a regular expression match into a candidate such as "CVE-2024-1234 is fixed in nginx 1.4".
 
         In this example, `match` supplies `1.4` and `predicate` supplies "is fixed in". The advisory ID and
         the product are taken from the surrounding text, and each is left empty if it is ambiguous.
@@ -266,7 +266,7 @@ class _ProseReader:
 
 
 def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) -> Bundle:
-    """Return the statements, such as affected versions, that can be read from one section of a document."""
+    """Return the candidates, such as affected versions, that can be read from one node of a document."""
     if kind.is_structured:
         return readers.read_claims(node, kind, pack)
     return _ProseReader(node, pack, topic).read_patterns()
@@ -276,7 +276,7 @@ def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) 
     """Build the questions to ask a language model about unclear passages in one section of a document.
 
     For example, the model may be asked whether a version number is vulnerable or fixed. `found` has the
-    statements that were already extracted without the model.
+    candidates that were already extracted without the model.
     """
     # In a JSON advisory, only the description is examined, and only if no other field names a product.
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
@@ -285,10 +285,10 @@ def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) 
 
 
 def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
-    """Validate and normalize the statements extracted from a document, dropping invalid ones with a warning.
+    """Validate and normalize the candidates extracted from a document, dropping invalid ones with a warning.
 
     Raises:
-        MalformedDocument: There are too many statements, or the document's modification time is in the
+        MalformedDocument: There are too many candidates, or the document's modification time is in the
             future, which would make all later versions of it look outdated.
     """
     modified_at = bundle.metadata and bundle.metadata.modified_at
@@ -300,7 +300,7 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
         return bundle
     if (total := len(bundle.candidates) + len(bundle.aliases)) > MAX_CLAIMS:
         raise MalformedDocument(
-            f"A section of the document contains {total} claims (extracted statements), but the limit is "
+            f"A section of the document contains {total} claims, but the limit is "
             f"{MAX_CLAIMS}. Split the section."
         )
     entries = orjson.loads(node.data or "{}")
@@ -349,7 +349,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
     """Merge the version ranges that the same publisher gives for the same vulnerability and product.
 
-    For example, if one statement says `>=1.0 <1.2` and another says `>=2.0 <2.3`, both are returned with the
+    For example, if one candidate says `>=1.0 <1.2` and another says `>=2.0 <2.3`, both are returned with the
     value `>=1.0 <1.2 | >=2.0 <2.3`.
     """
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)

@@ -111,7 +111,7 @@ async def upgrade_ingest_mode(context: HandlerContext[payloads.ModeUpgrade]) -> 
 
 @handler(kinds.RENDER_DOC)
 async def render_doc(context: HandlerContext[payloads.Document]) -> None:
-    """Split a document into a tree of searchable sections (nodes)."""
+    """Split a document into a tree of searchable nodes."""
     from runlane.knowledge import renderers
 
     document = await context.call(ops.LOAD_DOCUMENT, context.item.payload)
@@ -122,7 +122,7 @@ async def render_doc(context: HandlerContext[payloads.Document]) -> None:
 
 @handler(kinds.PLAN_EXTRACTION)
 async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
-    """Select the document sections to extract facts from, and estimate the language model tokens needed."""
+    """Select the nodes for extraction, and estimate the language model tokens needed."""
     from runlane.knowledge import planning
 
     revision = await context.call(ops.LOAD_REVISION, context.item.payload)
@@ -132,7 +132,7 @@ async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
 
 @handler(kinds.EXTRACT_ASSERTIONS)
 async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
-    """Extract statements, such as a CVE's severity, from a document section and save them for validation."""
+    """Extract candidates from a node and save them for validation."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -170,27 +170,27 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
     """Save the validated data that was extracted from one part of a document.
 
-    The data is either metadata, such as the title, or statements, such as a CVE's severity. The statements
-    take effect only after all parts of the document have been saved.
+    The data is either metadata, such as the title, or claims. The claims take effect only after all parts of
+    the document have been saved.
     """
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 
 
 @handler(kinds.VALIDATE_RESOLUTION_PATCHES)
 async def validate_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
-    """Validate an analyst's corrections to the knowledge base."""
+    """Validate an analyst's patches to the knowledge base."""
     context.commit(ops.VALIDATE_PATCHES, context.item.payload)
 
 
 @handler(kinds.COMMIT_RESOLUTION_PATCHES)
 async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
-    """Apply all of an analyst's corrections, or none."""
+    """Apply all of an analyst's patches, or none."""
     context.commit(ops.COMMIT_PATCHES, context.item.payload)
 
 
 @handler(kinds.TM_DETECT_CONFLICTS)
 async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
-    """Check whether all documents give the same value for a fact, such as a CVE's severity.
+    """Check whether all documents give the same value for a slot.
 
     If they agree, store the value. Otherwise, queue a work item that resolves the conflict.
     """
@@ -199,7 +199,7 @@ async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) ->
 
 @handler(kinds.TM_RESOLVE_SLOT)
 async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
-    """Choose a value for a fact that documents disagree on, such as a CVE's severity.
+    """Choose a value for a slot that documents disagree on.
 
     Either the language model chooses, or a configured rule such as "the newest document wins".
     """
@@ -226,7 +226,7 @@ async def tm_commit(context: HandlerContext[payloads.ResolvedSlot]) -> None:
 
 @handler(kinds.TM_RECOMPUTE)
 async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
-    """Recompute the values of facts, such as a CVE's severity, without calling the language model."""
+    """Recompute the values of slots without calling the language model."""
     context.commit(ops.RECOMPUTE, context.item.payload)
 
 
@@ -244,7 +244,7 @@ async def execute_reprocess_job(context: HandlerContext[payloads.ReprocessJob]) 
 
 @handler(kinds.RECONCILE_LIVING_WIKI)
 async def reconcile_living_wiki(context: HandlerContext[payloads.WikiGrant]) -> None:
-    """Regenerate the wiki article of each subject, such as a CVE, whose facts have changed."""
+    """Regenerate the wiki article of each subject whose facts have changed."""
     context.commit(ops.RECONCILE_WIKI, context.item.payload)
 
 

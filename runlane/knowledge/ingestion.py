@@ -1,6 +1,6 @@
 """The database operations for each stage of adding a document to the knowledge base.
 
-They are listed in the order in which they run, from receiving the document to storing its statements.
+They are listed in the order in which they run, from receiving the document to storing its claims.
 """
 
 from typing import Final
@@ -235,10 +235,10 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 
 
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
-    """Save the validated data (a bundle) that was extracted from one part of a document.
+    """Save the validated bundle that was extracted from one part of a document.
 
-    A bundle holds either metadata, such as the title, or statements, such as a CVE's severity. Statements
-    take effect only after the bundles of all parts of the document have been saved.
+    A bundle holds either metadata, such as the title, or claims. Statements take effect only after the
+    bundles of all parts of the document have been saved.
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:

@@ -1,4 +1,4 @@
-"""The types and limits that are shared by the stages of extracting facts from security advisories."""
+"""The types and limits that are shared by the stages of the knowledge pipeline."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -105,10 +105,9 @@ class ExtractionMethod(StrEnum):
 
 
 class ClaimStatus(StrEnum):
-    """The review status of an extracted statement (claim).
+    """The review status of a claim.
 
-    A statement from the language model starts as `proposed`. An analyst can mark any statement as
-    `retracted`.
+    A claim from the language model starts as `proposed`. An analyst can mark any claim as `retracted`.
     """
 
     ACTIVE = "active"
@@ -117,7 +116,7 @@ class ClaimStatus(StrEnum):
 
 
 class SlotState(StrEnum):
-    """Whether the documents agree on a fact, such as a CVE's severity, or how their conflict was settled."""
+    """Whether the documents agree on a slot's value, or how their conflict was settled."""
 
     EMPTY = "empty"
     AGREED = "agreed"
@@ -170,7 +169,7 @@ class Candidate:
 class Bundle:
     """The data extracted from one part of a document, with warnings about anything that was left out.
 
-    The data is either statements, such as a CVE's severity, or metadata, such as the document's title.
+    The data is either claims or metadata, such as the document's title.
     """
 
     candidates: list[Candidate] = field(default_factory=list)

@@ -16,10 +16,9 @@ from runlane_sdk.effects import Function, Writer
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """A workspace's settings for extracting facts, and the language model tokens that it has left today.
+    """A workspace's extraction settings, and the language model tokens that it has left today.
 
-    `pack` is the YAML text of its extraction rules, or None for the built-in rules. `model` is None if no
-    language model is configured.
+    `pack` is YAML text, or None for the built-in pack. `model` is None if no language model is configured.
     """
 
     pack: str | None
@@ -73,7 +72,7 @@ class Plan:
     """The sections of a document that were selected for fact extraction.
 
     The plan becomes obsolete if the document is queued for processing again, which increases `generation`, or
-    if the extraction rules change, which changes their hash `pack_digest`.
+    if the pack changes, which changes its hash `pack_digest`.
     """
 
     doc_id: UUID
@@ -127,7 +126,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """The questions to ask the language model when documents disagree on a fact, such as a CVE's severity.
+    """The questions to ask the language model when documents disagree on a slot.
 
     The same question is asked twice, with the options in opposite orders. `questions` is empty if the
     conflict is settled without the model.

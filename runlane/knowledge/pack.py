@@ -1,4 +1,4 @@
-"""Extraction rules ("packs"): YAML that lists the advisory IDs, products and facts to find in documents.
+"""Packs: YAML that lists the advisory IDs, products and facts to find in documents.
 
 A workspace can supply its own pack, so a pack's regular expressions are untrusted. They are compiled and run
 only in child processes with limited CPU time and no credentials.
@@ -64,7 +64,7 @@ LIST_SEPARATOR: Final = r"(?:,? (?:and|or) |[,;] ?|\n+)"
 
 @lru_cache(maxsize=500)
 def compile_pattern(pattern: str) -> re.Pattern[str]:
-    """Compile a regular expression from the extraction rules, expanding placeholders such as `{version}`."""
+    """Compile a regular expression from a pack, expanding placeholders such as `{version}`."""
     for name, expansion in (
         ("{ranges}", f"{{range}}(?:{LIST_SEPARATOR}{{range}})*"),
         ("{versions}", rf"{{version}}(?:\+?{LIST_SEPARATOR}{{version}})*"),
@@ -260,7 +260,7 @@ def default_pack_text() -> str:
 
 @lru_cache(maxsize=32)
 def load_pack(text: str | None = None) -> Pack:
-    """Parse a pack (YAML extraction rules), or return the built-in one if the text is None.
+    """Parse a pack, or return the built-in one if the text is None.
 
     A pack with `extends: security` adds to the built-in one. Patterns are not compiled; see `check_pack`.
 
@@ -291,15 +291,14 @@ def _parse_pack(text: str | None, context: str | None = None) -> Pack:
         document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
         if fields := dict(find_unstorable(document)):
             raise Invalid(
-                "The knowledge pack (a file of extraction rules) contains values that the database cannot "
+                "The knowledge pack contains values that the database cannot "
                 "store. Correct the listed fields.",
                 code="knowledge.pack",
                 fields=fields,
             )
         if (base := document.pop("extends", None)) not in (None, "security"):
             raise Invalid(
-                "A knowledge pack (a file of extraction rules) can only extend the built-in pack "
-                f"'security', not {base!r:.80}.",
+                f"A knowledge pack can only extend the built-in pack 'security', not {base!r:.80}.",
                 code="knowledge.pack",
             )
         for key, inherited in load_pack().model_dump(mode="json").items() if base else ():

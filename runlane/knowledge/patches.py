@@ -1,4 +1,4 @@
-"""Manual corrections (patches) to the knowledge base, such as overriding the severity of a CVE.
+"""Patches: manual corrections to the knowledge base, such as overriding the severity of a CVE.
 
 A batch of patches is applied in order, in one transaction. To validate a batch, it is applied and then rolled
 back, which also finds patches that conflict with each other. All checks run again when it is committed.
@@ -34,14 +34,14 @@ class _PatchModel(BaseModel):
 
 
 class ReviewPatch(_PatchModel):
-    """A correction that accepts or retracts one statement (claim) extracted from a document."""
+    """A patch that accepts or retracts one claim."""
 
     action: Literal["accept", "retract"]
     claim_id: UUID
 
 
 class PinPatch(_PatchModel):
-    """A correction that overrides a fact's value, whatever the documents say.
+    """A patch that overrides a fact's value, whatever the documents say.
 
     A null value removes the override.
     """
@@ -54,7 +54,7 @@ class PinPatch(_PatchModel):
 
 
 class BindPatch(_PatchModel):
-    """A correction that makes a name an alias of an advisory or product. A null target removes the alias."""
+    """A patch that makes a name an alias of an advisory or product. A null target removes the alias."""
 
     action: Literal["bind"]
     type: claims.NameType
@@ -72,7 +72,7 @@ class _StagedPatch:
 
 
 async def submit(session: Session, patches: Sequence[Patch], audit: AuditContext) -> UUID:
-    """Store an analyst's corrections and queue their validation. Return the ID of that work item.
+    """Store an analyst's patches and queue their validation. Return the ID of that work item.
 
     Raises:
         Invalid, NotFound, Conflict: A patch cannot be applied at the moment.
@@ -131,7 +131,7 @@ async def _try_out(session: Session, patches: Sequence[Patch]) -> None:
 
 
 async def _apply(session: Session, patch: Patch) -> set[UUID]:
-    """Apply one analyst's correction, and return the IDs of the facts that must be recomputed."""
+    """Apply one analyst's patch, and return the IDs of the slots that must be recomputed."""
     if isinstance(patch, PinPatch):
         return await _pin(session, patch)
     if isinstance(patch, BindPatch):
@@ -147,7 +147,7 @@ async def _apply(session: Session, patch: Patch) -> set[UUID]:
 
 
 async def _resolve(session: Session, kind: claims.NameType, name: str) -> str:
-    """Return the canonical name of a product or subject (such as a CVE). Raise `NotFound` if unknown."""
+    """Return the canonical name of a product or subject. Raise `NotFound` if unknown."""
     normal = name.upper() if kind == "subject" else session.pack.find_product(name) or normalize_product(name)
     resolved = (await claims.resolve_names(session, kind, [normal]))[normal]
     is_in_pack = kind == "product" and resolved in session.pack.products
@@ -210,8 +210,7 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
         problem = f"{name} is already an alias of {bound_to}. Remove that alias first"
     elif kind == "product" and (name in session.pack.aliases or target not in session.pack.products):
         problem = (
-            f"the extraction rules (knowledge pack) must list {target!r} as a product and must not define "
-            f"the name {name!r}"
+            f"the knowledge pack must list {target!r} as a product and must not define the name {name!r}"
         )
     if problem:
         raise Invalid(

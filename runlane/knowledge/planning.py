@@ -1,4 +1,4 @@
-"""Decisions about how far to process a document, and from which of its sections to extract facts."""
+"""Decisions about how far to process a document, and from which of its nodes to extract claims."""
 
 from runlane.knowledge import extraction, renderers
 from runlane.knowledge.model import (
@@ -33,7 +33,7 @@ def triage(document: LoadedDocument) -> Triage:
         )
     mode = document.requested_mode or pack.modes.get(kind, IngestMode.GRAPH)
     if mode is IngestMode.SKIP:
-        return skip(f"The knowledge pack (the extraction rules) is set to skip {kind} documents.")
+        return skip(f"The knowledge pack is set to skip {kind} documents.")
     if kind.is_structured:
         return Triage(document.id, kind, mode)
     nodes = renderers.render(document.content, kind)

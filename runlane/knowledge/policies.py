@@ -1,4 +1,4 @@
-"""The rules for choosing the value of a fact, such as a CVE's severity, when documents disagree."""
+"""The rules for choosing the value of a slot when documents disagree."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Decide the value of a fact, such as a CVE's severity. Return None if documents disagree on it.
+    """Decide the value of a slot. Return None if documents disagree on it.
 
     `claims` has the values that the documents give. Disagreement is ignored in two cases:
 

@@ -1,4 +1,4 @@
-"""Queries for the knowledge base's sources, facts, statements, wiki articles and document text."""
+"""Queries for the knowledge base's sources, facts, claims, wiki articles and document text."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -42,7 +42,7 @@ from runlane.work.states import WorkStatus
 class SourceRow:
     """A file or URL in the knowledge base, and the outcome of its latest processing.
 
-    `claims` counts the statements that were extracted from this source and are still in effect.
+    `claims` counts the claims that were extracted from this source and are still in effect.
     """
 
     id: UUID
@@ -63,7 +63,7 @@ class SourceRow:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRow:
-    """A statement extracted from a document (a claim), with the place where it was found.
+    """A claim, with the place where it was found.
 
     `locator` is a JSON pointer, or a range of characters in one section of the document.
     """
@@ -89,7 +89,7 @@ class ClaimRow:
 
 @dataclass(frozen=True, slots=True)
 class FactRow:
-    """One fact about a subject such as a CVE, combined from all documents.
+    """One fact about a subject, combined from all documents.
 
     `staleness` rises from 0 toward 1 with the time since a document last confirmed the fact.
     """
@@ -126,7 +126,7 @@ class ArticleRow:
 
 @dataclass(frozen=True, slots=True)
 class SubjectDetail:
-    """Everything known about a subject such as a CVE. `claims` includes replaced and retracted statements."""
+    """Everything known about a subject. `claims` includes replaced and retracted claims."""
 
     subject: str
     title: str
@@ -248,7 +248,7 @@ async def list_claims(
     subject: str | None = None,
     status: ClaimStatus | None = None,
 ) -> Page[ClaimRow]:
-    """List the claims (statements) extracted from the current version of each document."""
+    """List the claims extracted from the current version of each document."""
     statement = _CLAIMS.where(claims.c.workspace_id == workspace_id, claims.c.superseded_at.is_(None))
     if subject:
         statement = statement.where(slots.c.subject == await _resolve_subject(conn, workspace_id, subject))
@@ -342,7 +342,7 @@ async def _resolve_subject(conn: Connection, workspace_id: UUID, name: str) -> s
 
 
 async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> SubjectDetail:
-    """Return a subject, such as a CVE, by any of its IDs, ignoring case, or raise `NotFound`."""
+    """Return a subject by any of its IDs, ignoring case, or raise `NotFound`."""
     if found := await load_subjects(conn, workspace_id, [await _resolve_subject(conn, workspace_id, name)]):
         return found[0]
     raise not_found(
@@ -354,7 +354,7 @@ async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> Subjec
 
 
 async def get_article(conn: Connection, workspace_id: UUID, name: str, revision: int) -> ArticleRow:
-    """Return one revision of the wiki article on a subject such as a CVE.
+    """Return one revision of the wiki article on a subject.
 
     Revisions count from 1. Raises `NotFound` if it does not exist.
     """

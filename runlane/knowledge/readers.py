@@ -1,6 +1,6 @@
 """Parsers for security advisories in JSON.
 
-The formats are CVE JSON 5, OSV, CISA's catalog of exploited vulnerabilities and a plain list of statements. A
+The formats are CVE JSON 5, OSV, CISA's catalog of exploited vulnerabilities and a plain list of claims. A
 field of the wrong JSON type makes the document malformed. A value of the right type that cannot be
 understood, such as an invalid version number, only produces a warning.
 """
@@ -216,7 +216,7 @@ def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
 
 @dataclass(slots=True)
 class _Statements:
-    """A collector of the statements that one publisher makes about one subject, such as a CVE."""
+    """A collector of the claims that one publisher makes about one subject."""
 
     pack: Pack
     bundle: Bundle
@@ -249,7 +249,7 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add statements that give each product's vulnerable versions and fixed versions.
+        """Add claims that give each product's vulnerable versions and fixed versions.
 
         The values come from `self.ranges` and `self.fixes`. A version that is listed as both fixed and
         vulnerable is treated as vulnerable. `at` is the place in the JSON document that lists the vulnerable
@@ -294,7 +294,7 @@ class _Statements:
 
 
 def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
-    """Extract statements, such as a CVE's severity, from one section of a JSON document."""
+    """Extract candidates from one node of a JSON document."""
     bundle = Bundle()
     for pointer, value in orjson.loads(node.data or "{}").items():
         entry = Json(value, pointer)
@@ -312,7 +312,7 @@ def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
 
 
 def read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
-    """Add the statements of a CVE JSON 5 record to `bundle`."""
+    """Add the claims of a CVE JSON 5 record to `bundle`."""
     containers = record["containers"]
     for index, container in enumerate([containers["cna"], *containers["adp"]]):
         publisher = container["providerMetadata"]["shortName"].text or ("ADP" if index else "CNA")
@@ -480,7 +480,7 @@ def _read_cve_versions(
 
 
 def read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
-    """Add the statements of an OSV record to `bundle`."""
+    """Add the claims of an OSV record to `bundle`."""
     ids = [metadata.record_id or "", *(alias.text for alias in record["aliases"])]
     if len(ids) - 1 > MAX_ALIASES:
         raise record["aliases"].error(expected=f"a list of at most {MAX_ALIASES} IDs")

@@ -1,4 +1,4 @@
-"""Format detection, and the conversion of documents into trees of plain-text sections (nodes).
+"""Format detection, and the conversion of documents into trees of plain-text nodes.
 
 All functions raise `MalformedDocument` for a document that cannot be read or exceeds a limit.
 """
@@ -80,7 +80,7 @@ def read_metadata(content: bytes, kind: DocumentFormat) -> Metadata:
 
 
 def render(content: bytes, kind: DocumentFormat) -> list[Node]:
-    """Split a document into sections (nodes), in reading order. For prose, the first heading is the title."""
+    """Split a document into nodes, in reading order. For prose, the first heading is the title."""
     if kind.is_structured:
         nodes = readers.split_nodes(readers.parse_json(decode(content)), kind)
     elif kind is DocumentFormat.PDF:

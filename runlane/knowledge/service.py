@@ -158,12 +158,12 @@ async def start_maintenance(
 async def configure(session: Session, changes: Mapping[str, Any], audit: AuditContext) -> None:
     """Change the knowledge base's settings, and queue any reprocessing that the change requires.
 
-    The keys of `changes` are `pack` (the extraction rules), `trust_model` (whether to use the language
-    model's answers without review), `daily_tokens` (its budget) and `wiki` (whether to generate articles).
-    A new pack must have passed `check_pack`.
+    The keys of `changes` are `pack`, `trust_model` (whether to use the language model's answers without
+    review), `daily_tokens` (its budget) and `wiki` (whether to generate articles). A new pack must have
+    passed `check_pack`.
 
     Raises:
-        Invalid: The extraction rules in `pack` are not valid (`knowledge.pack`).
+        Invalid: The pack is not valid (`knowledge.pack`).
     """
     before, values = session.settings, dict(changes)
     pack = load_pack(values.get("pack", before.pack))

@@ -121,7 +121,7 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """A SQL condition that selects the claims (statements extracted from documents) that are in effect.
+        """A SQL condition that selects the claims that are in effect.
 
         A claim stops being in effect when a newer document replaces it or an analyst retracts it. A claim
         from the language model takes effect only when an analyst accepts it, or if the workspace setting

@@ -1,4 +1,4 @@
-"""Recomputation of facts, such as a CVE's severity, when the documents that state them change.
+"""Recomputation of slots when their claims change.
 
 Each fact is stored in a row called a slot. A document's value for a fact is called a claim. A transaction
 that changes a slot's claims also marks the slot as pending and queues its recomputation.
@@ -97,7 +97,7 @@ async def _load_one(session: Session, ref: str) -> _Inputs:
 
 
 async def request_recompute(session: Session, slot_ids: Collection[UUID]) -> None:
-    """Mark facts (slots) as out of date, and queue the work items that recompute their values."""
+    """Mark slots as out of date, and queue the work items that recompute their values."""
     if refs := tuple(sorted(map(str, slot_ids))):
         await session.update(slots, query.any_of(slots.c.id, slot_ids), is_pending=True)
         pages = [refs[start : start + PAGE_SIZE] for start in range(0, len(refs), PAGE_SIZE)]
@@ -116,7 +116,7 @@ async def detect_conflicts(session: Session, payload: payloads.OutboxEvents) -> 
 
 
 async def recompute(session: Session, payload: payloads.StaleSlots) -> None:
-    """Recompute the values of facts, such as a CVE's severity, from the documents. Skip deleted facts."""
+    """Recompute the values of slots from their claims. Skip deleted facts."""
     await _regroup(session, [parse_ref(ref, "slot") for ref in payload.slot_ids])
 
 
@@ -236,10 +236,10 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update the data that depends on facts, such as a CVE's severity, after their values have changed.
+    """Update the data that depends on slots after their values have changed.
 
-    That data is each fact's staleness (how outdated it is), each advisory's summary, and the list of
-    vulnerable services. An update of the wiki articles is also queued.
+    That data is each slot's staleness, each advisory's summary, and the list of vulnerable services. An
+    update of the wiki articles is also queued.
     """
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])

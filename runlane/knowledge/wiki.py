@@ -1,4 +1,4 @@
-"""The knowledge base's wiki: one generated Markdown article per subject, such as a CVE."""
+"""The knowledge base's wiki: one generated Markdown article per subject."""
 
 import re
 from collections.abc import Iterable
@@ -87,7 +87,7 @@ def _code(text: str) -> str:
 def render_article(
     subject: SubjectDetail, pack: Pack, *, trust_model: bool, is_rejected: bool = False
 ) -> str:
-    """Render the wiki article on a subject such as a CVE: facts, conflicts and history, with citations."""
+    """Render the wiki article on a subject: facts, conflicts and history, with citations."""
     references: dict[str, int] = {}
 
     def cite(claims: Iterable[ClaimRow]) -> str:

@@ -1,4 +1,4 @@
-"""Run the lab (a local test network) until SIGTERM, SIGINT or the end of standard input.
+"""Run the lab until SIGTERM, SIGINT or the end of standard input.
 
 When ready, it prints `{"resolver": "127.7.0.1:40053", "manifest": {…}}`. Logs go to standard error. Start it
 with an open pipe as standard input, so that it also exits if its parent is killed.
@@ -22,7 +22,7 @@ from runlane.lab.server import Lab
 
 
 def main() -> int:
-    """Run the local test network. Return exit code 1 if it cannot start, otherwise 0."""
+    """Run the lab. Return exit code 1 if it cannot start, otherwise 0."""
     arguments = _parse_arguments()
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     try:

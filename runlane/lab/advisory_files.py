@@ -1,4 +1,4 @@
-"""Fictitious security advisories for the test network, and the test services that they affect."""
+"""Fictitious security advisories for the lab, and the test services that they affect."""
 
 from pathlib import Path
 from typing import Final

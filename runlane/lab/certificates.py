@@ -1,4 +1,4 @@
-"""TLS certificates for the test network's servers, generated at each start so that no keys are stored."""
+"""TLS certificates for the lab's servers, generated at each start so that no keys are stored."""
 
 import ssl
 import tempfile

@@ -1,4 +1,4 @@
-"""Rendering of the HTTP responses of the test network's websites. This module does no I/O.
+"""Rendering of the HTTP responses of the lab's websites. This module does no I/O.
 
 The test servers send these responses, and the expected scan results are computed from them.
 """
@@ -26,7 +26,7 @@ class Origin:
     port: int
 
     def url(self, path: str) -> str:
-        """Return the URL of `path`, always with the port, because the test network uses no default ports."""
+        """Return the URL of `path`, always with the port, because the lab uses no default ports."""
         return f"{self.scheme}://{self.host}:{self.port}{path}"
 
     def local_path(self, url: str) -> str | None:
@@ -39,7 +39,7 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class LabResponse:
-    """An HTTP response of the test network, and the page definition that it was rendered from."""
+    """An HTTP response of the lab, and the page definition that it was rendered from."""
 
     status: int
     headers: Mapping[str, str]

@@ -1,4 +1,4 @@
-"""Calculation of the results that a scan of the test network is expected to produce (the manifest).
+"""Calculation of the lab's manifest.
 
 A complete scan must find:
 
@@ -54,7 +54,7 @@ _BAD_CERTIFICATES = {CertificateKind.EXPIRED: "tls-expired", CertificateKind.SEL
 
 @dataclass(frozen=True, slots=True)
 class _Endpoint:
-    """A listening port in the test network, and one of the host names under which it is reached."""
+    """A listening port in the lab, and one of the host names under which it is reached."""
 
     host: str
     listener: Listener

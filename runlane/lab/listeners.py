@@ -1,4 +1,4 @@
-"""The test network's TCP services: a minimal HTTP/1.1 server, and services that only send a greeting."""
+"""The lab's TCP services: a minimal HTTP/1.1 server, and services that only send a greeting."""
 
 import asyncio
 import base64
@@ -99,7 +99,7 @@ class _Request:
 def create_server(
     listener: Listener, hits: Counter[str], latency_s: float, tls: ssl.SSLContext | None
 ) -> TcpServer:
-    """Create the server for one port of the test network, without starting it.
+    """Create the server for one port of the lab, without starting it.
 
     Its HTTP requests are counted by host name in `hits`.
     """

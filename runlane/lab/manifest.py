@@ -1,4 +1,4 @@
-"""The expected results of scanning the test network (lab), and their comparison with an actual inventory."""
+"""The expected results of scanning the lab, and their comparison with an actual inventory."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 @dataclass(frozen=True, slots=True)
 class ExpectedAsset:
-    """A host name that a scan of the test network must find."""
+    """A host name that a scan of the lab must find."""
 
     name: str
     address: str | None

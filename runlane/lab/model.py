@@ -1,4 +1,4 @@
-"""The types that describe a test network (lab): DNS zones, machines, open ports, sites and pages.
+"""The types that describe a lab: DNS zones, machines, open ports, sites and pages.
 
 Machines have numbers instead of IP addresses, so that a network can run on any loopback range. For example,
 machine 5 in the range `127.8.0.0/24` has the address `127.8.0.5`.
@@ -80,7 +80,7 @@ class SitePage:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A website in the test network: the pages of one virtual host."""
+    """A website in the lab: the pages of one virtual host."""
 
     server: str
     pages: tuple[SitePage, ...]
@@ -101,7 +101,7 @@ class Site:
 
 @dataclass(frozen=True, slots=True)
 class WebConfig:
-    """A web server in the test network.
+    """A web server in the lab.
 
     `sites` is keyed by full host name. Requests for any other name, or for an IP address, get the site
     `default`.
@@ -131,7 +131,7 @@ class Banner:
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """An open TCP port of a machine in the test network."""
+    """An open TCP port of a machine in the lab."""
 
     port: int
     service: WebConfig | Banner
@@ -141,7 +141,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A simulated host in the test network: one address and the TCP ports that it listens on."""
+    """A simulated host in the lab: one address and the TCP ports that it listens on."""
 
     host: int
     """The host number within the base network."""
@@ -161,7 +161,7 @@ class DnsName:
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """A DNS zone of the test network.
+    """A DNS zone of the lab.
 
     Its SOA and NS records, and its delegations to child zones, are added automatically. `origin` and
     `nameserver` are fully qualified names without the trailing dot.
@@ -180,7 +180,7 @@ class Zone:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A complete test network. The first DNS zone is the scan target."""
+    """A complete lab. The first DNS zone is the scan target."""
 
     name: str
     zones: tuple[Zone, ...]
@@ -196,7 +196,7 @@ class Scenario:
         return tuple(sorted({listener.port for machine in self.machines for listener in machine.listeners}))
 
     def with_ipv6_port(self, port: int | None) -> "Scenario":
-        """Return a copy of this test network in which the IPv6 machine listens on `port`.
+        """Return a copy of this lab in which the IPv6 machine listens on `port`.
 
         If `port` is None, the copy has no IPv6 machine.
         """

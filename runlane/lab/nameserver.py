@@ -1,4 +1,4 @@
-"""The test network's DNS records and authoritative server.
+"""The lab's DNS records and authoritative server.
 
 Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards.
 """
@@ -109,7 +109,7 @@ class NameServer(asyncio.DatagramProtocol):
 
 
 def build_zones(scenario: Scenario, base: BaseNetwork) -> tuple[ZoneData, ...]:
-    """Build the DNS records of each zone of a test network, with addresses in the loopback range `base`."""
+    """Build the DNS records of each zone of a lab, with addresses in the loopback range `base`."""
     return tuple(_build_zone(zone, scenario, base) for zone in scenario.zones)
 
 
@@ -125,7 +125,7 @@ def find_zone(zones: tuple[ZoneData, ...], name: dns.name.Name) -> ZoneData | No
 
 
 def answer_query(zones: tuple[ZoneData, ...], query: dns.message.Message) -> dns.message.Message:
-    """Answer a DNS query authoritatively, following CNAME records across the test network's zones.
+    """Answer a DNS query authoritatively, following CNAME records across the lab's zones.
 
     Transfers and names outside the zones get REFUSED. NXDOMAIN and empty responses include the SOA.
     """

@@ -1,4 +1,4 @@
-"""The test network's range of loopback addresses, and the errors for addresses that cannot be bound."""
+"""The lab's range of loopback addresses, and the errors for addresses that cannot be bound."""
 
 import errno
 import ipaddress
@@ -21,7 +21,7 @@ _MAX_PREFIX_LENGTH = 26  # scenarios use hosts up to 62
 
 @dataclass(frozen=True, slots=True)
 class BaseNetwork:
-    """The loopback CIDR range from which the machines of a test network get their addresses."""
+    """The loopback CIDR range from which the machines of a lab get their addresses."""
 
     cidr: str
 
@@ -32,15 +32,14 @@ class BaseNetwork:
 
     @property
     def networks(self) -> tuple[str, ...]:
-        """The CIDRs that contain all addresses of the test network."""
+        """The CIDRs that contain all addresses of the lab."""
         return (self.cidr, "::1/128")
 
     @property
     def ipv6_port(self) -> int:
-        """The port on which the test network's IPv6 machine listens.
+        """The port on which the lab's IPv6 machine listens.
 
-        All test networks share the address `::1`, so the port is derived from the IPv4 range to keep them
-        apart.
+        All labs share the address `::1`, so the port is derived from the IPv4 range to keep them apart.
         """
         return _IPV6_PORTS[zlib.crc32(self.cidr.encode()) % len(_IPV6_PORTS)]
 
@@ -55,7 +54,7 @@ def has_ipv6_loopback() -> bool:
 
 
 def parse_base(text: str) -> BaseNetwork:
-    """Parse the loopback range for a test network, such as `127.8.0.0/24`.
+    """Parse the loopback range for a lab, such as `127.8.0.0/24`.
 
     Raises:
         Invalid: It has fewer than 64 addresses or is outside 127.0.0.0/8, which would expose the deliberately
@@ -77,8 +76,8 @@ def parse_base(text: str) -> BaseNetwork:
 def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
     """Build an error that says why a test server could not listen on `endpoint`, and how to fix that.
 
-    `addresses` lists all addresses of the test network. If the system lacks one, the error shows the macOS
-    commands that add them all.
+    `addresses` lists all addresses of the lab. If the system lacks one, the error shows the macOS commands
+    that add them all.
     """
     match error.errno:
         case errno.EADDRNOTAVAIL:

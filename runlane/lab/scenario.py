@@ -1,4 +1,4 @@
-"""The predefined test networks: `full` for the demo and end-to-end scans, `small` for quick tests.
+"""The predefined labs: `full` for the demo and end-to-end scans, `small` for quick tests.
 
 Ports are below the ephemeral range, so that scans do not find unrelated sockets on them.
 """

@@ -1,4 +1,4 @@
-"""Startup and shutdown of the test network's DNS server and TCP services."""
+"""Startup and shutdown of the lab's DNS server and TCP services."""
 
 import socket
 from collections import Counter
@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """A running test network, created by `Lab.open`."""
+    """A running lab, created by `Lab.open`."""
 
     resolver: str
     """The DNS server's `address:port`, for UDP and TCP."""
@@ -44,7 +44,7 @@ class Lab:
     async def open(
         cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0
     ) -> AsyncIterator["Lab"]:
-        """Run a test network for the duration of an `async with` block.
+        """Run a lab for the duration of an `async with` block.
 
         `base` is its loopback CIDR range; networks on different ranges can run concurrently. `slow_ms` delays
         every connection except DNS. Keep it below about a second, or scanners stop waiting for a service's
@@ -64,7 +64,7 @@ class Lab:
 def _check_port_free(address: str, port: int) -> None:
     """Raise `OSError` if another program already listens on `port` at `address` or on all interfaces.
 
-    Scans of the test network would report such a program as an unexpected service.
+    Scans of the lab would report such a program as an unexpected service.
     """
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
         trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.

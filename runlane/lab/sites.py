@@ -1,4 +1,4 @@
-"""The test network's websites.
+"""The lab's websites.
 
 Some are ordinary, some are deliberately vulnerable, and some only look vulnerable, to expose false positives.
 """

@@ -455,9 +455,9 @@ async def check(
 ) -> list[Violation]:
     """Check the data consistency rules without changing anything, and return the violations.
 
-    Set `at_rest` if the system is idle, to also check the rules that hold only then. If `redis` is given as
-    well, the Redis event streams are checked too. `dead_letters` is the number of failed events that Redis is
-    expected to hold.
+    Set `at_rest` if the system is idle, to also check the rules that hold only then. If `redis` is given
+    as well, the Redis event streams are checked too. `dead_letters` is the number of dead letters that
+    Redis is expected to hold.
     """
     violations: list[Violation] = []
     for invariant in INVARIANTS:
@@ -471,7 +471,7 @@ async def check(
 async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0) -> list[Violation]:
     """Check that the Redis event stream is complete and fully processed, and return any violations.
 
-    Call this only while the system is idle. `dead_letters` is the expected number of failed events.
+    Call this only while the system is idle. `dead_letters` is the expected number of dead letters.
     """
     newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox_batches.c.last_seq)))
     violations = await _check_bus(redis, newest)

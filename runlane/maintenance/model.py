@@ -1,4 +1,4 @@
-"""The catalog of periodic maintenance jobs (sweeps), and their settings.
+"""The catalog of sweeps, and their settings.
 
 Source: job registry specification, "When something goes wrong" and "Retention".
 """
@@ -14,7 +14,7 @@ from runlane.work.states import AgingPolicy
 
 
 class SweepPart(StrEnum):
-    """One maintenance task, such as deleting old jobs. A scheduled job (sweep) runs several in order."""
+    """One part of a sweep, such as deleting old jobs. A sweep runs several in order."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"
@@ -48,7 +48,7 @@ class SweepPart(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sweep:
-    """A list of maintenance tasks that runs at a fixed interval."""
+    """A list of parts that runs at a fixed interval."""
 
     name: str
     every: timedelta
@@ -130,7 +130,7 @@ SWEEPS: Final[Mapping[str, Sweep]] = MappingProxyType({sweep.name: sweep for swe
 
 @dataclass(frozen=True, slots=True)
 class SweepCounts:
-    """How many rows a maintenance task examined, changed and failed to change. Failed rows are retried."""
+    """How many rows a sweep part examined, changed and failed to change. Failed rows are retried."""
 
     examined: int = 0
     changed: int = 0
@@ -144,7 +144,7 @@ class SweepCounts:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """The number of days for which each kind of data is kept before maintenance deletes it."""
+    """The number of days for which each kind of data is kept before a sweep deletes it."""
 
     jobs_days: int = 180
     results_days: int = 30
@@ -160,7 +160,7 @@ class Retention:
 
 @dataclass(frozen=True, slots=True)
 class SweepConfig:
-    """The operator's settings for periodic maintenance."""
+    """The operator's settings for sweeps."""
 
     retention: Retention = Retention()
     poll_s: float = 60.0

@@ -3,11 +3,11 @@
 
 It handles these problems:
 
-- A job's result could not be added to the inventory.
+- A job's result could not be merged.
 - A clock jump left a job due far in the future.
 - A run's Temporal workflow is missing, or has stopped making progress.
 
-A stuck run is recovered through its workflow, which is signaled or started again.
+A stuck run is recovered through its workflow, which is nudged or started again.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -91,13 +91,13 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find jobs whose results could not be added to the inventory and that have retries left."""
+    """Find jobs whose results could not be merged and that have retries left."""
     # Uses the index jobs_retryable.
     return await query.fetch_values(conn, _FIND_FAILED_MERGES, after, limit)
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Run jobs again if their results could not be added to the inventory. Return those jobs' ids.
+    """Run jobs again if their results could not be merged. Return those jobs' ids.
 
     Each job is retried as a new job that keeps the original's failure count. The new job joins the same step
     of the same scan run if that step is still open. Otherwise it goes into a new run.
@@ -210,8 +210,8 @@ async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> lis
 async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Reset the due time of these runs' jobs to now if it is implausibly far in the future.
 
-    A jump of the database's clock can cause such a due time. Jobs that are waiting for the end of a no-scan
-    period (blackout window) are left alone. Returns the ids of the runs whose jobs were changed.
+    A jump of the database's clock can cause such a due time. Jobs that are waiting for the end of a blackout
+    window are left alone. Returns the ids of the runs whose jobs were changed.
     """
     workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     window_ends = [
@@ -228,7 +228,7 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Reset the due time of queued Temporal requests to now if it is implausibly far in the future.
+    """Reset the due time of commands to now if it is implausibly far in the future.
 
     A jump of the database's clock can cause such a due time. Changes at most `limit` requests, and returns
     how many it changed.
@@ -236,7 +236,7 @@ async def reschedule_commands(conn: Connection, limit: int) -> int:
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
 
-NUDGE_TIMEOUT_S: Final = 30  # An unacknowledged reload signal is repeated after this.
+NUDGE_TIMEOUT_S: Final = 30  # An unacknowledged nudge is repeated after this.
 START_GRACE_S: Final = 60  # The workflow of a younger run may not have started yet.
 ORPHANED_S: Final = 120  # A batch is orphaned once its dispatch or shard has been closed this long.
 
@@ -347,10 +347,10 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Signal workflows again if they have not acted on an earlier "reload your state" signal in time.
+    """Nudge workflows again if they have not acted on an earlier nudge in time.
 
-    A workflow is skipped if its earlier signal has not been sent yet. `limit` applies separately to the
-    workflows of scan runs and to their child workflows. Returns the number of signals queued.
+    A workflow is skipped if its earlier nudge has not been sent yet. `limit` applies separately to runs and
+    to shards. Returns the number of nudges queued.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -379,10 +379,10 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Find jobs whose scan worker was lost, and signal the jobs' workflows to recover them.
+    """Find jobs whose scan worker was lost, and nudge the jobs' workflows to recover them.
 
     A worker is lost if it is offline, revoked or deleted. It also counts as lost if it registered again after
-    taking the jobs, for example after a restart. Returns the number of signals queued.
+    taking the jobs, for example after a restart. Returns the number of nudges queued.
     """
     # Uses the index jobs_dispatched.
     rows = await conn.fetch(_UNOWNED, limit)
@@ -390,13 +390,13 @@ async def nudge_unowned(conn: Connection, limit: int) -> int:
 
 
 async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find job batches that still have unfinished jobs, although no workflow is waiting for the batch."""
+    """Find batches that still have unfinished jobs, although no workflow is waiting for the batch."""
     # Uses the index jobs_dispatched.
     return await query.fetch_values(conn, _ORPHANED, after, limit)
 
 
 async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
-    """Return the ids of the scan runs that own the unfinished jobs of the job batches `dispatch_ids`."""
+    """Return the ids of the scan runs that own the unfinished jobs of the batches `dispatch_ids`."""
     unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
     return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
 
@@ -411,9 +411,9 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Signal the workflows of these scan runs to reload their state from the database.
+    """Nudge the workflows of these runs.
 
-    The length of the returned list is the number of signals queued. Its contents have no meaning.
+    The length of the returned list is the number of nudges queued. Its contents have no meaning.
     """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -71,7 +71,7 @@ async def find_old_partitions(conn: Connection) -> list[str]:
 async def drop_partition(conn: Connection, partition: str) -> bool | None:
     """Try to drop an outbox partition.
 
-    Returns True if it was dropped, False if an event consumer still needs it, and None if it is locked.
+    Returns True if it was dropped, False if a lane still needs it, and None if it is locked.
     """
     try:
         async with conn.transaction():
@@ -204,7 +204,7 @@ async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days:
     """Find stored job results that are more than `days` days old and no longer needed.
 
     A result is still needed while the job attempt that produced it is running. It is also needed if it could
-    not be added to the inventory and a retry is still possible.
+    not be merged and a retry is still possible.
     """
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))

@@ -7,8 +7,8 @@ does not help, it is marked as offline until it polls again.
 A worker that sends no heartbeats is marked as offline too. The API processes usually detect missing
 heartbeats first, so this check is a fallback.
 
-Workers are not marked as offline during a server outage. Polling is checked only while a gateway (the proxy
-through which workers poll Temporal) is healthy. Heartbeats are checked only while an API process is healthy.
+Workers are not marked as offline during a server outage. Polling is checked only while a gateway is healthy.
+Heartbeats are checked only while an API process is healthy.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -163,6 +163,6 @@ async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 async def mark_offline(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
     """Mark unresponsive scan workers as offline, and return their ids.
 
-    This also emits their events and signals the workflows that are waiting for their jobs.
+    This also emits their events and nudges the workflows that are waiting for their jobs.
     """
     return await handle_lost_workers(conn, await conn.fetch(_MARK_SILENT_OFFLINE, worker_ids), "silent")

@@ -1,1 +1,6 @@
-"""Notifications for users: the rules that route them, their storage and their live streaming."""
+"""Notifications for users: the rules that route them, their storage and their live streaming.
+
+Terms:
+    digest: A notification that summarizes many similar events.
+    mute: A temporary suppression of notifications.
+"""

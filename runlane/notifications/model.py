@@ -156,7 +156,7 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
 
 
 def digest_key(event: BusEvent) -> str:
-    """Return the key that groups similar events, so that they can share one summary notification.
+    """Return the key that groups similar events, so that they can share one digest.
 
     Events get the same key if they have the same type, scan run and cause, such as the cancellation of a run.
     """
@@ -177,7 +177,7 @@ def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int]
     A batch may create at most `max_rows` notifications, but always includes the first event. `sizes` maps
     each workspace to its number of recipients.
     """
-    # An event that is added to an existing summary notification creates no rows.
+    # An event that is added to an existing digest creates no rows.
     if len(events) * max(sizes.values(), default=0) <= max_rows:
         return len(events)
     rows, counts = 0, Counter[tuple[UUID, str]]()

@@ -223,7 +223,7 @@ async def delete_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, audit
 
 
 async def list_mutes(conn: Connection, workspace_id: UUID) -> list[MuteRow]:
-    """List the temporary suppressions of notifications (mutes) that have not expired."""
+    """List the mutes that have not expired."""
     return await query.fetch_all(conn, _ACTIVE_MUTES, MuteRow, workspace_ids=[workspace_id])
 
 

@@ -1,9 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Storage of each recipient's notifications (their inbox).
+"""Storage of each recipient's inbox.
 
 A recipient is a workspace member or the name of an API key (see `Principal.inbox`). Each row belongs to one
-recipient, and describes either one event or a summary of similar events (a digest). Rows are created only by
-the background consumer that turns events into notifications.
+recipient, and is either one event or a digest. Rows are created only by the notifications lane.
 """
 
 from collections import defaultdict
@@ -102,7 +101,7 @@ class _DigestGroup:
 
 @dataclass(frozen=True, slots=True)
 class _Draft:
-    """The events to store in a new notification, or to add to an existing summary notification (digest)."""
+    """The events to store in a new notification, or to add to an existing digest."""
 
     group: _DigestGroup
     items: Sequence[_RoutedEvent]
@@ -261,7 +260,7 @@ async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> 
     """Notify the recipients that the notification rules select for each event.
 
     Similar events may be combined into one summary. Only one caller may write notifications at a time, so the
-    caller must hold the notification consumer's lock.
+    caller must hold the notifications lane's lock.
     """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))

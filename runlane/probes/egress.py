@@ -1,4 +1,4 @@
-"""The outbound connections of the built-in scanners, which may reach only addresses that the job allows.
+"""The outbound connections of the probes, which may reach only addresses that the job allows.
 
 To prevent DNS rebinding, a host name is resolved and checked once, and all connections go to the resulting IP
 address. After that, the name is used only in the HTTP `Host` header and for TLS SNI. Excluded names,

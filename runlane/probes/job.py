@@ -1,4 +1,4 @@
-"""The types for the jobs and results of the built-in scanners (probes), and the parsing of jobs from JSON.
+"""The types for the jobs and results of the probes, and the parsing of jobs from JSON.
 
 The dataclasses are not frozen, because they are created for every job and frozen ones take three times as
 long to create.
@@ -29,7 +29,7 @@ class EgressDenied(BadInput):
 
 
 class ProbeOutcome(StrEnum):
-    """The outcome of a job, as reported by the built-in scanner (probe) that ran it."""
+    """The outcome of a job, as reported by the probe that ran it."""
 
     COMPLETED = "completed"  # includes empty results
     FAILED = "failed"  # retryable
@@ -39,7 +39,7 @@ class ProbeOutcome(StrEnum):
 
 @dataclass(slots=True)
 class ProbeResult:
-    """The last message that a built-in scanner (probe) sends for a job, with the job's outcome."""
+    """The last message that a probe sends for a job, with the job's outcome."""
 
     outcome: ProbeOutcome = ProbeOutcome.COMPLETED
     error: str | None = None
@@ -179,7 +179,7 @@ RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
 
 
 def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: float) -> ProbeJob:
-    """Parse one line of a built-in scanner's input, a JSON object that describes one job.
+    """Parse one line of a probe's input, a JSON object that describes one job.
 
     Raises:
         BadInput: A field is missing or invalid.

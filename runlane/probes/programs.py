@@ -1,4 +1,4 @@
-"""The entry point for running the built-in scanners in forked processes.
+"""The entry point for running the probes in forked processes.
 
 A parent process imports all scanners once, and then forks whenever one is to be run. Importing this module
 starts no threads and opens no files, so it is safe to fork afterwards.
@@ -81,7 +81,7 @@ def _run_empty_job() -> None:
 
 
 def serve(tool: str, on_mark: Callable[[str], None]) -> int:
-    """Run a built-in scanner on standard input and output until input ends, and return the exit code.
+    """Run a probe on standard input and output until input ends, and return the exit code.
 
     `on_mark` is called with the value of each input line `{"mark": ...}`, which starts a batch of jobs.
     """

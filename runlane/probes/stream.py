@@ -1,4 +1,4 @@
-"""The main loop of the built-in scanners (probes), which exchange JSON Lines with the scan worker.
+"""The main loop of the probes, which exchange JSON Lines with the scan worker.
 
 A scanner reads jobs and cancellations. For each job it writes the scan results, followed by a final `done`
 line. A cancellation stops its job immediately, and an error affects only its own job. The scanner also writes

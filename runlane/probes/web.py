@@ -1,4 +1,4 @@
-"""The HTTP client of the built-in scanners.
+"""The HTTP client of the probes.
 
 It contacts only hosts that the job may scan, limits size and time, and does not follow redirects.
 """

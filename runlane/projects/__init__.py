@@ -1,1 +1,1 @@
-"""Projects: named sets of assets (hosts), whose members are selected by rules."""
+"""Projects: named sets of assets, whose members are selected by rules."""

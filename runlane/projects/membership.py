@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Evaluation of which assets belong to which projects, and triggering of scans for newly added assets.
 
-Membership is updated in two ways. An event consumer checks each asset that has changed, and a background task
+Membership is updated in two ways. The projects lane checks each asset that has changed, and a background task
 checks all assets after a project's rules change. Both lock the project's row, so they never overlap with each
 other or with a rule change. Both use only the current rules and assets, so they are safe to repeat.
 """
@@ -237,7 +237,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
     """Add changed assets to the projects whose rules they now match, and remove them from the others.
 
-    This runs in the event consumer's transaction.
+    This runs in the lane's transaction.
     """
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:

@@ -45,7 +45,7 @@ _REFUSED_PAUSE_S: Final = 2.0
 
 
 class ActiveBatches:
-    """The job batches running on this worker. Requests to cancel a finished or unknown job are ignored."""
+    """The batches running on this worker. Requests to cancel a finished or unknown job are ignored."""
 
     def __init__(self) -> None:
         self.executions: set[BatchExecution] = set()

@@ -1,4 +1,4 @@
-"""Execution of a batch of jobs: the base class, and its implementation for the built-in scanners."""
+"""Execution of a batch of jobs: the base class, and its implementation for the probes."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -127,7 +127,7 @@ class ToolBatch(ABC):
 
 
 class ProbeBatch(ToolBatch):
-    """A batch of jobs that all run in one process of a built-in scanner (probe).
+    """A batch of jobs that all run in one probe process.
 
     If the process crashes, the jobs that it was running fail, and a new process runs the remaining jobs.
 

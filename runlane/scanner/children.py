@@ -1,6 +1,6 @@
 """Management of a scan worker's tool processes: starting them, reading their output and killing them.
 
-The worker does not fork these processes itself. It asks a helper process, the launcher, to do so.
+The worker does not fork these processes itself. It asks the launcher to do so.
 """
 
 import asyncio
@@ -310,7 +310,7 @@ class ChildProcess:
 class _StartPacing:
     """A limit on how often new processes are started for one scan tool and run.
 
-    For `interval_s` seconds after a process starts, job batches wait to reuse an existing process instead of
+    For `interval_s` seconds after a process starts, batches wait to reuse an existing process instead of
     starting another.
     """
 
@@ -321,7 +321,7 @@ class _StartPacing:
 
 
 class Launcher:
-    """A client of the launcher, a long-lived helper process that starts scan tools.
+    """A client of the launcher.
 
     If the launcher crashes, this client restarts it.
     """
@@ -375,8 +375,8 @@ class Launcher:
         A process qualifies if it was passed to `keep_idle` with the same `key`, and will not reach its time
         limit within `timeout_s` seconds.
 
-        This may wait briefly for a busy process to become idle, so that many short job batches can share a
-        few processes.
+        This may wait briefly for a busy process to become idle, so that many short batches can share a few
+        processes.
         """
         # Each start halves the wait, so the total delay stays below twice START_INTERVAL_S.
         loop = asyncio.get_running_loop()

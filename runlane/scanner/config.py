@@ -35,7 +35,7 @@ class ScanLimits:
 
 @dataclass(frozen=True, slots=True)
 class ContainerSettings:
-    """The limits that the operator of a scan host sets on connectors (tools that run in containers)."""
+    """The limits that the operator of a scan host sets on connectors."""
 
     allowed_digests: frozenset[str]
     """Digests of the only images that may run. The API cannot override this list."""

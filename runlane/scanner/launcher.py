@@ -1,8 +1,8 @@
 """The launcher: a long-lived helper process that starts scan tools on behalf of a scan worker.
 
 The worker cannot fork safely, because it has threads and a Temporal client. The launcher is single-threaded
-and has already imported the built-in scanners, so it can start one with just a fork. If the worker dies, the
-launcher kills all tools.
+and has already imported the probes, so it can start one with just a fork. If the worker dies, the launcher
+kills all tools.
 
 The two processes exchange JSON Lines over a socket pair. To start a tool, the worker sends a `LaunchRequest`
 with the tool's stdin, stdout and stderr descriptors attached. The launcher replies `{"id", "pid"}`, or
@@ -44,7 +44,7 @@ _MAX_FDS: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class LaunchRequest:
-    """A request to start a scan tool: either a built-in scanner (`probe`) or a command line (`argv`)."""
+    """A request to start a scan tool: either a `probe` or a command line (`argv`)."""
 
     id: int
     attempt: str
@@ -243,11 +243,11 @@ def _parse_request(message: dict[str, object]) -> LaunchRequest:
     request = LaunchRequest(**message, limits=limits)  # type: ignore[arg-type] # likewise
     if (request.probe is None) == (not request.argv):
         raise ValueError(
-            "A request to start a scan process must specify exactly one of `probe` (a built-in scanner) and "
+            "A request to start a scan process must specify exactly one of `probe` and "
             "`argv` (an external program)."
         )
     if request.probe is not None and request.probe not in (*PROBES, BROWSER_PROBE):
-        raise KeyError(f"Unknown probe {request.probe}: no built-in scanner has this name.")
+        raise KeyError(f"Unknown probe {request.probe}: no probe has this name.")
     return request
 
 

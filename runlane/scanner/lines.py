@@ -1,6 +1,6 @@
 """Line-by-line reading of scan tools' output, which is untrusted.
 
-This module splits any tool's output into lines. It also parses the JSON Lines of the built-in scanners.
+This module splits any tool's output into lines. It also parses the JSON Lines of the probes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,13 +37,13 @@ MAX_LINE_BYTES: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class TickLine:
-    """An output line by which a built-in scanner shows that it is still responsive."""
+    """An output line by which a probe shows that it is still responsive."""
 
 
 # `RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating them.
 @dataclass(slots=True)
 class RecordLine:
-    """An output line of a built-in scanner that holds one scan record of a job, as JSON text."""
+    """An output line of a probe that holds one scan record of a job, as JSON text."""
 
     job_id: str
     record: bytes
@@ -51,7 +51,7 @@ class RecordLine:
 
 @dataclass(slots=True)
 class DoneLine:
-    """A built-in scanner's last output line for a job. `outcome` is None if the job was cancelled."""
+    """A probe's last output line for a job. `outcome` is None if the job was cancelled."""
 
     job_id: str
     outcome: Outcome | None
@@ -72,7 +72,7 @@ class DoneLine:
 
 @dataclass(frozen=True, slots=True)
 class InvalidLine:
-    """An output line of a built-in scanner that could not be parsed. It may belong to any running job."""
+    """An output line of a probe that could not be parsed. It may belong to any running job."""
 
 
 ProbeLine: TypeAlias = TickLine | RecordLine | DoneLine | InvalidLine
@@ -84,7 +84,7 @@ def append_stderr(error: str, stderr: str) -> str:
 
 
 def parse_line(line: bytes) -> ProbeLine:
-    """Parse one line of a built-in scanner's output. Never raises."""
+    """Parse one line of a probe's output. Never raises."""
     try:
         return _parse_message(orjson.loads(line))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.
@@ -134,7 +134,7 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
 
 
 def encode_jobs(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
-    """Encode jobs as a built-in scanner's input: one JSON line per job, including the tool's `options`."""
+    """Encode jobs as a probe's input: one JSON line per job, including the tool's `options`."""
     common = orjson.dumps(options)[1:-1]
     return b"".join(_encode_job(job, common) for job in jobs)
 
@@ -158,7 +158,7 @@ def encode_mark(mark: str) -> bytes:
 
 
 class ProbeArgv:
-    """Builds the command line that users see for a job of a built-in scanner.
+    """Builds the command line that users see for a job of a probe.
 
     These scanners are forked and have no real command line. Users instead see the scanner's Python module and
     the job's JSON input, with long values shortened. To repeat the job, pipe such input to

@@ -119,7 +119,7 @@ class QueuePoller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Restart polling for these groups of tools, without stopping the batches that are running."""
+        """Restart polling for these toolsets, without stopping the batches that are running."""
         for toolset in toolsets:
             self._renewals[toolset].set()
 
@@ -181,7 +181,7 @@ class _RunningWorker:
         """Wait until the Temporal worker fails or one of the two events is set.
 
         `stop` requests a shutdown: the worker is shut down before this returns. `renewal` asks the caller to
-        start a replacement worker: the old worker is left running so that its job batches can finish.
+        start a replacement worker: the old worker is left running so that its batches can finish.
         """
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]

@@ -54,7 +54,7 @@ _MAX_CONCURRENT_LOOKUPS: Final = 20
 
 
 class ProgramBatch(ToolBatch):
-    """The base class of job batches that run an external scan program.
+    """The base class of batches that run an external scan program.
 
     If the tool's options are invalid, all jobs fail before any of them starts.
     """
@@ -149,7 +149,7 @@ class PerJobBatch(ProgramBatch):
     async def _run_job(self, job: ClaimedJob, options: ToolOptions) -> bool:
         """Run one job, and return whether it must be run again.
 
-        That is necessary if the launcher (the process that starts programs) crashed during the job.
+        That is necessary if the launcher crashed during the job.
         """
         pinned = await pin_address(job, self._adapter, options)
         if isinstance(pinned, EarlyOutcome):
@@ -311,7 +311,7 @@ class SharedProcessBatch(ProgramBatch):
         If the program fails and there is time to retry, this returns the group split into two halves.
         Retrying each half narrows down the job that caused the failure.
 
-        If the launcher (the helper process that starts programs) crashes, this returns the whole group.
+        If the launcher crashes, this returns the whole group.
         """
         reader = self._mode.reader(jobs, options)
         async with open_network(self._adapter, jobs, options) as network:

@@ -1,4 +1,4 @@
-"""Detection of the toolsets (groups of scan tools) that this host can run, at worker startup."""
+"""Detection of the toolsets that this host can run, at worker startup."""
 
 import asyncio
 import os
@@ -46,7 +46,7 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Check which toolsets (groups of scan tools) work on this host.
+    """Check which toolsets work on this host.
 
     `slots` maps each toolset to check to its limit of concurrent batches. A toolset is reported as disabled
     if one of its programs is missing or fails a test run.

@@ -1,4 +1,4 @@
-"""The choice of how this host runs a job's tool: as a built-in scanner, a program or a container."""
+"""The choice of how this host runs a job's tool: as a probe, a program or a container."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -41,8 +41,7 @@ def resolve_tool(
 ) -> AvailableTool | UnavailableTool:
     """Decide how this host runs the tool of a claimed batch, or report why it cannot.
 
-    For a containerized tool, this validates the manifest that the API sent and checks that this host allows
-    its image.
+    For a connector, this validates the manifest that the API sent and checks that this host allows its image.
     """
     if claimed.connector is not None:
         return _resolve_connector(containers, claimed)
@@ -95,7 +94,7 @@ def _resolve_connector(
     mode = adapter.execution
     if not isinstance(mode, PerJob):
         raise Defect(
-            f"Internal error: the containerized tool '{manifest.slug}' is set up to run several jobs in one "
+            f"Internal error: the connector '{manifest.slug}' is set up to run several jobs in one "
             "container, which is not supported."
         )
 

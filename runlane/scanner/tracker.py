@@ -174,7 +174,7 @@ class BatchTracker:
 
 
 class ProbeTracker(BatchTracker):
-    """Tracks a batch's jobs, and works out which of them a built-in scanner is currently running.
+    """Tracks a batch's jobs, and works out which of them a probe is currently running.
 
     The scanner takes the jobs in order and runs `parallelism` of them at a time. A timeout or crash fails
     only the running jobs, not the jobs that are still waiting. All `now` arguments are seconds on a monotonic

@@ -50,7 +50,7 @@ async def run_scan_worker(
     At shutdown, running jobs get a grace period. Jobs that do not finish in time are released to other
     workers.
 
-    Containerized tools are enabled only if `engine` is given and `settings` includes container settings.
+    Connectors are enabled only if `engine` is given and `settings` includes container settings.
 
     Raises:
         JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.
@@ -145,7 +145,7 @@ async def _container_cleanup(containers: ContainerHost | None, incarnation: str)
 
 
 def _candidate_toolsets(settings: ScanSettings, mode: _ContainerMode | None) -> dict[str, int]:
-    """Return this worker's configured limit of concurrent batches for each group of tools (toolset).
+    """Return this worker's configured limit of concurrent batches for each toolset.
 
     The group `container` is left out unless the worker is allowed to run containers.
     """

@@ -62,7 +62,7 @@ class ProcessMode(StrEnum):
 
 
 class FanOut(StrEnum):
-    """The kind of object that a tool scans: targets, assets (discovered hosts), services or web services.
+    """The kind of object that a tool scans: targets, assets, services or web services.
 
     For example, a tool that scans assets gets one job per asset.
     """

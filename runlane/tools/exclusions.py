@@ -1,7 +1,7 @@
-"""Parsing and matching of scan exclusions: domains, hosts, networks and ports that must not be scanned.
+"""Parsing and matching of exclusions.
 
-The built-in scanners use this module to check every name and address before contacting it. The server applies
-the same rules in SQL, in `runlane.registry.policies.exclusions`. A test checks that the two agree.
+The probes use this module to check every name and address before contacting it. The server applies the same
+rules in SQL, in `runlane.registry.policies.exclusions`. A test checks that the two agree.
 """
 
 import re
@@ -106,7 +106,7 @@ class DenyList:
 
 @lru_cache(maxsize=256)
 def parse_denied(texts: tuple[str, ...]) -> DenyList:
-    """Parse a tool's `deny` option, the list of hosts, networks and ports that must not be scanned.
+    """Parse a tool's `deny` option, a list of exclusions.
 
     Raises `ValueError` for an invalid entry.
     """

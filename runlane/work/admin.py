@@ -143,8 +143,7 @@ async def retry_items(
     """Requeue up to `CHUNK_SIZE` failed work items that match `selector`, and return their ids.
 
     Call this repeatedly until the result is empty. Each item's lease, last error and attempt count are
-    cleared, and it is restored from the archive if necessary. Its entry in the history of permanent failures
-    (dead letters) is kept.
+    cleared, and it is restored from the archive if necessary. Its dead letter is kept.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -5,8 +5,8 @@ Each slot goes to the workspace with the fewest running items. Ties go to the wo
 served least recently, and then to the oldest item. Tenants choose their own priorities, so a priority only
 orders the items of one workspace.
 
-A single SQL statement reads each workspace's first item in each queue, chooses the workspaces and reads their
-first items. It skips rows that other workers have locked.
+A single SQL statement reads the head of each workspace's queues, chooses the workspaces and reads their first
+items. It skips rows that other workers have locked.
 
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
 slow worker can still complete the item until it is claimed again.

@@ -95,7 +95,7 @@ RETURNING w.status
 
 
 async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) -> list[ReportResult]:
-    """Mark work items as done and enqueue the new items that their handlers requested (follow-ups).
+    """Mark work items as done and enqueue their follow-ups.
 
     Returns one result per report, in order. Repeating a report has no effect. If the worker no longer owns
     the item, the report is rejected and its result gives the reason.
@@ -150,7 +150,7 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
 async def enqueue_follow_ups(
     conn: Connection, reports: Iterable[AttemptSuccess]
 ) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
-    """Enqueue the new work items that successful handlers requested (follow-ups).
+    """Enqueue the follow-ups of successful handlers.
 
     Returns the new items, keyed by the lease of the item that requested them.
     """

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Recording of failed work item attempts, and of permanent failures (dead letters).
+"""Recording of failed work item attempts and dead letters.
 
 A work item is retried after a transient error, until it has used all its attempts. After the last attempt or
 a permanent error, the item fails and the items that depend on it stay blocked. The failure is stored as a

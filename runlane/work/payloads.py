@@ -55,13 +55,13 @@ class Document(Payload):
 
 
 class Revision(Payload):
-    """The payload of a work item that chooses the sections of a document version to extract facts from."""
+    """The payload of a work item that chooses the nodes of a document for extraction."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """The payload of a work item that extracts facts from one section of a document."""
+    """The payload of a work item that extracts claims from one node of a document."""
 
     plan_id: Ref
     doc_node_id: Ref

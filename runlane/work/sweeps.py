@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Periodic work queue maintenance: raising the priority of waiting items (aging), and archiving old ones.
+"""The work queue's sweeps, which raise the priority of waiting items and archive old ones.
 
 Aging writes the higher priority to the item's row, so the claim query does not have to compute it. All items
 can rise to the same maximum priority, so a low-priority item eventually catches up with those ahead of it.

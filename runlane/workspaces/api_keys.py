@@ -186,7 +186,7 @@ class Principal:
 
     @property
     def grantable_scopes(self) -> list[str]:
-        """The permissions (scopes) that the caller may give to an API key or a member.
+        """The scopes that the caller may give to an API key or a member.
 
         Callers may grant only permissions that they hold, with one exception: to grant `worker:join`, the
         caller must hold `workers:write`.
@@ -205,7 +205,7 @@ class Principal:
 
 
 def check_scopes(scopes: Collection[str], resource: str) -> list[str]:
-    """Validate a list of permissions (scopes), and return it sorted and without duplicates.
+    """Validate a list of scopes, and return it sorted and without duplicates.
 
     An unknown permission raises `Invalid` with the code `<resource>.unknown_scope`.
     """
@@ -221,7 +221,7 @@ def hash_secret(secret: str, pepper: bytes) -> bytes:
 
 
 def check_pepper(pepper: str) -> bytes:
-    """Validate the server's secret for hashing API keys (the pepper), and return it as bytes.
+    """Validate the pepper, and return it as bytes.
 
     Raises `Invalid` with the code `settings.key_pepper` if the secret is too short.
     """
@@ -469,7 +469,7 @@ async def _emit(
     *,
     ordinal: int | str = 0,
 ) -> None:
-    """Emit an event about an API key. Do nothing for a platform-wide key, as events require a workspace."""
+    """Emit an event about an API key. Do nothing for a platform key, as events require a workspace."""
     if workspace_id is not None:
         subject = names.api_key_subject(key_id)
         event = envelope(

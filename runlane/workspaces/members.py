@@ -1,4 +1,4 @@
-"""Members of a workspace, and the groups that define their permissions (scopes).
+"""Members of a workspace, and the groups that define their scopes.
 
 An invitation is stored as a member who has not signed in yet. Callers may grant or remove only permissions
 that they hold themselves; otherwise `scope.not_grantable` is raised. Changes within a workspace take a lock
@@ -72,7 +72,7 @@ BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class PermissionGroupRow:
-    """A permission group: a named set of permissions (scopes) that members can be given."""
+    """A permission group: a named set of scopes that members can be given."""
 
     id: UUID
     name: str
@@ -164,7 +164,7 @@ async def save_group(
     caller: Principal,
     audit: AuditContext,
 ) -> PermissionGroupRow:
-    """Create a permission group, or replace its permissions (scopes).
+    """Create a permission group, or replace its scopes.
 
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID; `permission_group.unknown_scope`.

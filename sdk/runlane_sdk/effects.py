@@ -127,7 +127,7 @@ class Statement(Writer[Sequence[Any]]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FollowUpOptions:
-    """Optional settings of a work item that a handler enqueues (a follow-up)."""
+    """Optional settings of a follow-up."""
 
     source: str | None = None
     """A label for the item's subject, by which items can be listed."""

@@ -179,7 +179,7 @@ class EventSpec(Payload):
 
 
 class FollowUpSpec(Payload):
-    """A new work item that a handler asks the queue worker to enqueue (a follow-up).
+    """A follow-up: a work item that a handler asks the queue worker to enqueue.
 
     `after` lists its dependencies. Each is the id of an existing item, or the index of another follow-up from
     the same handler.

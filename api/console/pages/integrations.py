@@ -1,4 +1,4 @@
-"""Console pages for integrations, such as webhooks, and the messages sent to them."""
+"""Console pages for integrations and their deliveries."""
 
 from dataclasses import replace
 from functools import partial

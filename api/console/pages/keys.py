@@ -33,7 +33,7 @@ def show_secret(title: str, secret: str, next_page: Link) -> View:
 
 
 def scopes_field(context: Context, default: Sequence[str] = ()) -> Field:
-    """Build the form field for choosing permissions (scopes). It offers only those the user may grant."""
+    """Build the form field for choosing scopes. It offers only those the user may grant."""
     scopes = sorted(context.access.principal.grantable_scopes)
     choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
     return Field("scopes", choices=choices, default=default)

@@ -1,4 +1,4 @@
-"""Console pages for event consumers (lanes) and for events that they failed to handle (dead letters)."""
+"""Console pages for lanes and dead letters."""
 
 from uuid import UUID
 
@@ -43,7 +43,7 @@ async def list_lanes(context: Context) -> View:
     table = Table(
         bus.lanes,
         columns,
-        title="Event consumers of all workspaces",
+        title="Lanes of all workspaces",
         empty="No lane has started yet. Run “runlane admin serve lanes”.",
         key="lane",
         actions=lambda lane: [f"/lanes/{lane.lane}/{'resume' if lane.paused_at else 'pause'}"],
@@ -142,10 +142,7 @@ async def redrive_dead_letters(context: Context) -> Form:
         result = await rest.redrive_dead_letters(context.access, body)
         return report_bulk("Redriving", result.count, len(ids), "dead letter", "open")
 
-    text = (
-        f"Retry {plural(len(ids), 'event')}? Each goes only to the event consumer (lane) that failed to "
-        "handle it."
-    )
+    text = f"Retry {plural(len(ids), 'event')}? Each goes only to the lane that failed to handle it."
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
 
 

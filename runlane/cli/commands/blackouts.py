@@ -1,4 +1,4 @@
-"""The `runlane policy blackout` commands, which manage periods during which scan jobs do not start."""
+"""The `runlane policy blackout` commands."""
 
 from typing import Annotated
 
@@ -26,7 +26,7 @@ Cancel = Annotated[bool, typer.Option("--cancel", help="Stop running jobs and re
 
 @app.command("list")
 def list_blackouts(as_json: JsonFlag = False) -> None:
-    """List blackout windows (periods during which scan jobs do not start)."""
+    """List blackout windows."""
     print_all("/v1/blackouts", COLUMNS, as_json=as_json)
 
 
@@ -42,7 +42,7 @@ def once(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create a one-time period during which scan jobs do not start."""
+    """Create a one-time blackout window."""
     when: Json = {"starts_at": starts_at, "ends_at": ends_at, "reason": reason}
     _create(when | _scope(target, group, tag, in_network), cancel, as_json)
 
@@ -66,7 +66,7 @@ def weekly(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create a weekly period during which scan jobs do not start."""
+    """Create a weekly blackout window."""
     window: Json = {"weekdays": days.split(","), "begins": begins, "ends": ends, "time_zone": zone}
     _create({"weekly": window, "reason": reason} | _scope(target, group, tag, in_network), cancel, as_json)
 
@@ -75,7 +75,7 @@ def weekly(
 def delete(
     window_id: Annotated[str, typer.Argument(metavar="ID")], reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete a blackout window (no-scan period). Jobs that were waiting for it to end can start at once."""
+    """Delete a blackout window. Jobs that were waiting for it to end can start at once."""
     with open_client() as client:
         result = client.delete(f"/v1/blackouts/{client.resolve('/v1/blackouts', window_id)}", reason)
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)

@@ -26,7 +26,7 @@ def save(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a configuration profile (a named set of tool options)."""
+    """Create or replace a config profile."""
     values = parse_options([f"{tool}.{text}" for text in options or ()]).get(tool, {})
     with open_client() as client:
         body: Json = {"tool": tool, "name": name, "options": values, "reason": reason}
@@ -36,7 +36,7 @@ def save(
 
 @app.command("list")
 def list_config_profiles(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List configuration profiles (named sets of tool options)."""
+    """List config profiles."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 
@@ -46,7 +46,7 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a configuration profile (a named set of tool options). Existing runs are not affected."""
+    """Delete a config profile. Existing runs are not affected."""
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve(PATH, profile)}", reason)
     print_result(result, f"Deleted profile {result['name']}.", as_json=as_json)

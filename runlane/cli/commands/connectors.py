@@ -1,4 +1,4 @@
-"""The `runlane config connector` commands, which manage scan tools packaged as container images."""
+"""The `runlane config connector` commands."""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -61,13 +61,13 @@ def create(
 
 @app.command("list")
 def list_connectors(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List the available connectors (scan tools packaged as container images)."""
+    """List the available connectors."""
     COLLECTION.print(platform, as_json=as_json)
 
 
 @app.command("show")
 def show(slug: Slug, as_json: JsonFlag = False) -> None:
-    """Show a connector (a containerized scan tool) and its manifest."""
+    """Show a connector and its manifest."""
     import json
 
     with open_client() as client:
@@ -84,7 +84,7 @@ def show(slug: Slug, as_json: JsonFlag = False) -> None:
 def disable(
     slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Disable a connector (a containerized scan tool). Its running jobs finish, but no new ones start."""
+    """Disable a connector. Its running jobs finish, but no new ones start."""
     _set_enabled(f"{COLLECTION.path(platform)}/{slug}/disable", reason, "disabled", as_json=as_json)
 
 
@@ -92,7 +92,7 @@ def disable(
 def enable(
     slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Enable a connector (a containerized scan tool), so that its pending jobs can start."""
+    """Enable a connector, so that its pending jobs can start."""
     _set_enabled(f"{COLLECTION.path(platform)}/{slug}/enable", reason, "enabled", as_json=as_json)
 
 

@@ -9,7 +9,9 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort, without_none
 from runlane.cli.output import Column, Listing, print_all, print_fields, print_json, print_list, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Inspect and retry (redrive) events whose processing failed.")
+app = typer.Typer(
+    no_args_is_help=True, help="Inspect and redrive dead letters: events that a lane failed to handle."
+)
 
 PATH: Final = "/v1/dead-letters"
 UNROUTABLE: Final = "/v1/platform/dead-letters"
@@ -43,7 +45,7 @@ def list_dead_letters(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the events that a consumer failed to handle (dead letters), newest first."""
+    """List dead letters, newest first."""
     if unroutable:
         print_all(UNROUTABLE, ENTRIES, as_json=as_json)
         return
@@ -53,7 +55,7 @@ def list_dead_letters(
 
 @app.command("show")
 def show(letter: str, as_json: JsonFlag = False) -> None:
-    """Show an event that a consumer failed to handle (a dead letter), with its full content."""
+    """Show a dead letter, with its full content."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, letter)}")
     if as_json:
@@ -71,14 +73,12 @@ def redrive(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Retry events that a consumer failed to handle (dead letters).
+    """Send dead letters back to their lanes for another attempt.
 
     One call retries up to 500 matching events that have the status `open`, oldest first.
     """
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
-    print_result(
-        result, f"Failed events (dead letters) queued for a retry: {result['count']}.", as_json=as_json
-    )
+    print_result(result, f"Dead letters queued for a retry: {result['count']}.", as_json=as_json)
 
 
 @app.command("purge")
@@ -90,7 +90,7 @@ def purge(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Permanently delete up to 500 matching failed events (dead letters), oldest first."""
+    """Permanently delete up to 500 matching dead letters, oldest first."""
     body: Json = {"lane": lane, "type": type_name, "reason": reason}
     result = _perform("purge", letters, body, UNROUTABLE if unroutable else PATH)
     print_result(result, f"Dead letters deleted: {result['count']}.", as_json=as_json)
@@ -99,7 +99,7 @@ def purge(
 def _perform(verb: str, letters: list[str] | None, body: Json, path: str = PATH) -> Json:
     if not letters and body["lane"] is None and body["type"] is None:
         raise CommandError(
-            "Select the dead letters (events that could not be processed) by ID, or with --lane or --type.",
+            "Select the dead letters by ID, or with --lane or --type.",
             ExitCode.USAGE,
         )
     with open_client() as client:

@@ -35,7 +35,7 @@ def save(
     file: Annotated[str, typer.Argument(help="A YAML or JSON file, or - for standard input.")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Save a new version of a scan definition (the steps of a scan).
+    """Save a new version of a scan definition.
 
     If the definition lists events under its `on` key, those events start the scan automatically.
     """

@@ -20,7 +20,7 @@ COLLECTION = ScopedCollection("exclusions", (
 
 @app.command("list")
 def list_exclusions(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List the domains, hosts, networks and ports that must not be scanned, including platform-wide ones."""
+    """List exclusions, including platform-wide ones."""
     COLLECTION.print(platform, as_json=as_json)
 
 

@@ -146,7 +146,7 @@ def delete(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("enable")
 def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Enable an integration, such as a webhook.
+    """Enable an integration.
 
     As a precaution, messages are sent one at a time until one of them is delivered successfully.
     """
@@ -156,7 +156,7 @@ def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("disable")
 def disable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Disable an integration, such as a webhook. Its messages are recorded as skipped and are not sent."""
+    """Disable an integration. Its messages are recorded as skipped and are not sent."""
     result = _perform(integration, "disable", {"reason": reason})
     print_result(result, f"Disabled integration {result['name']}.", as_json=as_json)
 
@@ -191,7 +191,7 @@ def send_test(integration: Integration, as_json: JsonFlag = False) -> None:
 
 @app.command("deliveries")
 def deliveries(integration: Integration, limit: Limit = 50, as_json: JsonFlag = False) -> None:
-    """List the messages to an integration (deliveries), newest first."""
+    """List an integration's deliveries, newest first."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, integration)}/deliveries"
     print_list(Listing(path, DELIVERY_COLUMNS, limit, None, as_json))
@@ -199,7 +199,7 @@ def deliveries(integration: Integration, limit: Limit = 50, as_json: JsonFlag = 
 
 @app.command("delivery")
 def delivery(delivery: Delivery, as_json: JsonFlag = False) -> None:
-    """Show one message to an integration (a delivery) and the attempts to send it."""
+    """Show one delivery and the attempts to send it."""
     with open_client() as client:
         found = client.get(f"{DELIVERIES}/{_resolve_delivery(client, delivery)}")
     if as_json:
@@ -231,7 +231,7 @@ def replay(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Send past events to an integration, such as a webhook.
+    """Send past events to an integration.
 
     By default, this repeats earlier messages. With --backfill, it sends events from before the integration
     was created. One call queues at most 1,000 messages. Events keep their IDs, so the receiver can detect

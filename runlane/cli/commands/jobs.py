@@ -182,8 +182,8 @@ def rerun(
 ) -> None:
     """Run a finished job again.
 
-    The job is repeated in its original run if its step (its stage of the scan) is still in progress.
-    Otherwise a new run is created for it.
+    The job is repeated in its original run if its step is still in progress. Otherwise a new run is created
+    for it.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"
@@ -221,7 +221,7 @@ def explain(job: JobId, as_json: JsonFlag = False) -> None:
 
 @app.command("backlog")
 def backlog(as_json: JsonFlag = False) -> None:
-    """Show the oldest pending job for each toolset (group of scan tools) and priority."""
+    """Show the oldest pending job for each toolset and priority."""
     print_all("/v1/backlog", BACKLOG_COLUMNS, as_json=as_json)
 
 

@@ -432,13 +432,13 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Approve claims (statements extracted from documents) that are awaiting review or were retracted."""
+    """Approve claims that are awaiting review or were retracted."""
     _review("accept", claims, reason, as_json)
 
 
 @app.command("retract")
 def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Mark claims (statements extracted from documents) as wrong, so that they are ignored.
+    """Mark claims as wrong, so that they are ignored.
 
     A claim stays ignored even if a later version of its document repeats it.
     """
@@ -515,7 +515,7 @@ def show_status(as_json: JsonFlag = False) -> None:
 
 @app.command("pack")
 def show_pack() -> None:
-    """Print the extraction rules (pack): YAML that says which facts to look for in documents."""
+    """Print the pack: YAML that says which facts to look for in documents."""
     with open_client() as client:
         print("\n".join(map(escape_controls, str(client.get(f"{PATH}/pack")["yaml"]).splitlines())))
 
@@ -536,7 +536,7 @@ def configure(
 ) -> None:
     """Change the knowledge base's settings.
 
-    If you change the rules for extracting facts (--pack), all documents are processed again.
+    If you change the pack, all documents are processed again.
     """
     given = {"trust_model": trust_model, "daily_tokens": daily_tokens, "wiki": wiki}
     changes: Json = {name: value for name, value in given.items() if value is not None}

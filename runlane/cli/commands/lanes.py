@@ -9,7 +9,7 @@ from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.options import JsonFlag, Reason
 from runlane.cli.output import Column, note, print_json, print_result, print_rows
 
-app = typer.Typer(no_args_is_help=True, help="Monitor and pause event consumers (lanes).")
+app = typer.Typer(no_args_is_help=True, help="Monitor and pause lanes, which consume the event stream.")
 
 LaneArgument = Annotated[str, typer.Argument(metavar="NAME", help="Lane name, such as integrations.")]
 
@@ -23,7 +23,7 @@ COLUMNS = (
 
 @app.command("status")
 def status(as_json: JsonFlag = False) -> None:
-    """Show the lag and health of each lane (event consumer). Requires a platform key."""
+    """Show the lag and health of each lane. Requires a platform key."""
     with open_client() as client:
         found = client.get("/v1/platform/lanes")
     if as_json:
@@ -40,16 +40,16 @@ def status(as_json: JsonFlag = False) -> None:
 
 @app.command("pause")
 def pause(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Pause an event consumer. Requires a platform key.
+    """Pause a lane. Requires a platform key.
 
-    Events are kept for 7 days. When you resume the consumer, it catches up on those that have not expired.
+    Events are kept for 7 days. When you resume the lane, it catches up on those that have not expired.
     """
     _change(lane, "pause", {True: "was paused", False: "was already paused"}, reason, as_json)
 
 
 @app.command("resume")
 def resume(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resume a paused event consumer from its last position. Requires a platform key."""
+    """Resume a paused lane from its last position. Requires a platform key."""
     _change(lane, "resume", {True: "was resumed", False: "was not paused"}, reason, as_json)
 
 

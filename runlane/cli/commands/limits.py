@@ -39,7 +39,7 @@ def put(
 ) -> None:
     """Limit how many jobs may run at once or start per minute.
 
-    The limit applies to the workspace or to one toolset (group of scan tools), and replaces any existing one.
+    The limit applies to the workspace or to one toolset, and replaces any existing one.
     """
     body: Json = {"max_in_progress": in_progress, "per_minute": per_minute, "reason": reason}
     if toolset is not None:
@@ -53,7 +53,7 @@ def put(
 def delete(
     toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete a job limit for the workspace or one toolset (group of scan tools)."""
+    """Delete a job limit for the workspace or one toolset."""
     path = COLLECTION.path(platform)
     with open_client() as client:
         for row in get_field(client.get(path), "items", list[Json]):

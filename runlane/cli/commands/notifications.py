@@ -88,7 +88,7 @@ def mute(
 
 @app.command("mutes")
 def mutes(as_json: JsonFlag = False) -> None:
-    """List active mutes (temporary suppressions of notifications)."""
+    """List active mutes."""
     print_all(f"{PATH}/mutes", MUTE_COLUMNS, as_json=as_json)
 
 
@@ -96,7 +96,7 @@ def mutes(as_json: JsonFlag = False) -> None:
 def unmute(
     mute_id: Annotated[str, typer.Argument(metavar="ID")], reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """End a mute (a temporary suppression of notifications) early."""
+    """End a mute early."""
     with open_client() as client:
         result = client.delete(f"{PATH}/mutes/{client.resolve(f'{PATH}/mutes', mute_id)}", reason)
     print_result(result, f"Ended mute {result['id']}.", as_json=as_json)

@@ -27,7 +27,7 @@ def create(
 ) -> None:
     """Stop new scan jobs from starting. Running jobs finish.
 
-    The pause can cover a workspace, one toolset (group of scan tools) or the whole platform.
+    The pause can cover a workspace, one toolset or the whole platform.
     """
     body: Json = {"reason": reason}
     if toolset is not None:

@@ -58,14 +58,14 @@ def gateway() -> None:
 
 
 def lanes() -> None:
-    """Run the process that publishes and consumes events, and forwards queued requests to Temporal."""
+    """Run the lanes and the relays, which publish events and send commands to Temporal."""
     from lanes.runner import run_lanes
 
     _run("lanes", run_lanes)
 
 
 def core() -> None:
-    """Run the Temporal worker for scan workflows and periodic maintenance."""
+    """Run the Temporal worker for scan workflows and sweeps."""
     _run("core", _run_core)
 
 

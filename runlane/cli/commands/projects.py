@@ -42,7 +42,7 @@ Rules = Annotated[
 
 @app.command("create")
 def create(name: str, rule: Rules = None, as_json: JsonFlag = False) -> None:
-    """Create a project (a rule-based set of assets). Matching assets are added in the background."""
+    """Create a project: a set of assets selected by rules. Matching assets are added in the background."""
     body: Json = {"name": name, "rules": _rules(rule)}
     with open_client() as client:
         created = client.post(PATH, body)

@@ -1,4 +1,4 @@
-"""The `runlane admin sweep` commands, which list and run the periodic maintenance tasks (sweeps).
+"""The `runlane admin sweep` commands, which list and run the sweeps.
 
 They connect to Temporal directly, so they work without an API key.
 """
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from runlane.maintenance.model import Sweep
     from workflows.sweeps import SweepResult
 
-app = typer.Typer(no_args_is_help=True, help="Inspect and run periodic maintenance tasks.")
+app = typer.Typer(no_args_is_help=True, help="Inspect and run sweeps: scheduled recovery and cleanup.")
 
 SHUTDOWN_DELAY_S = 0.2
 
@@ -38,7 +38,7 @@ PART_COLUMNS = (
 
 @app.command("list")
 def list_sweeps(as_json: JsonFlag = False) -> None:
-    """List the periodic maintenance jobs (sweeps) with their schedules and latest results."""
+    """List the sweeps with their schedules and latest results."""
     rows = asyncio.run(_list())
     if as_json:
         print_json(rows)
@@ -51,7 +51,7 @@ def run(
     name: Annotated[str, typer.Argument(help="Name from `runlane admin sweep list`.")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Run a periodic maintenance job (sweep) now, even if it is paused, and show its result."""
+    """Run a sweep now, even if it is paused, and show its result."""
     parts = asyncio.run(_run(name))
     if as_json:
         print_json({"name": name, "parts": parts})
@@ -95,7 +95,7 @@ async def _run(name: str) -> list[dict[str, object]]:
 
     if name not in SWEEPS:
         raise CommandError(
-            f"Maintenance task (sweep) {name!r} not found.",
+            f"Sweep {name!r} not found.",
             ExitCode.NOT_FOUND,
             hint="runlane admin sweep list",
         )
@@ -105,12 +105,10 @@ async def _run(name: str) -> list[dict[str, object]]:
             note(f"Started {workflow_id}.")
             return _parts(await wait_for_result(client, workflow_id))
         except WorkflowFailureError as error:
-            raise CommandError(
-                f"Maintenance task {name!r} failed: {error.cause}", ExitCode.RUN_FAILED
-            ) from error
+            raise CommandError(f"Sweep {name!r} failed: {error.cause}", ExitCode.RUN_FAILED) from error
         except TimeoutError as error:
             raise CommandError(
-                f"Timed out waiting for maintenance task {name!r} to start. Its previous run may still be "
+                f"Timed out waiting for sweep {name!r} to start. Its previous run may still be "
                 "in progress. Check with `runlane admin sweep list`.",
                 ExitCode.TIMED_OUT,
             ) from error
@@ -118,7 +116,7 @@ async def _run(name: str) -> list[dict[str, object]]:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
             message = (
-                f"Maintenance task {name!r} has no Temporal schedule yet. Start `runlane admin serve core`, "
+                f"Sweep {name!r} has no Temporal schedule yet. Start `runlane admin serve core`, "
                 "which creates it."
             )
             raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane admin serve core") from error

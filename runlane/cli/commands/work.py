@@ -1,4 +1,4 @@
-"""The `runlane work` commands, which manage background tasks (work items)."""
+"""The `runlane work` commands, which manage work items."""
 
 import json
 import math
@@ -126,7 +126,7 @@ def wait(
     timeout: Annotated[float | None, typer.Option("--timeout", min=0, help="Timeout in seconds.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Wait until a work item (background task) finishes.
+    """Wait until a work item finishes.
 
     Exit codes: 0 if it succeeded, 7 if it or one of its dependencies failed, 9 if it was cancelled, and 124
     on timeout.
@@ -156,7 +156,7 @@ def enqueue(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add work items (background tasks) to the queue.
+    """Add work items to the queue.
 
     Pass a kind to add one item, or @FILE to add all of the items in that file in one transaction.
     """
@@ -232,7 +232,7 @@ def cancel(
 
 @app.command("counts")
 def counts(as_json: JsonFlag = False) -> None:
-    """Count work items (background tasks) by kind, status and queue.
+    """Count work items by kind, status and queue.
 
     The DUE column counts the items that can run now.
     """

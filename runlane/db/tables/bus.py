@@ -1,4 +1,4 @@
-"""Tables for the event outbox, event consumers, events that a consumer gave up on, and the audit log."""
+"""Tables for the event outbox, lanes, dead letters and the audit log."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB

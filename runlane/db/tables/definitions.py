@@ -1,4 +1,4 @@
-"""Tables for scan tools, including containerized ones (connectors), and for saved scan workflows."""
+"""Tables for tools, connectors and definitions."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB
@@ -66,7 +66,7 @@ connectors = table(
     unique("workspace_id", "slug", nulls_equal=True),
 )
 
-# The current version of a saved workflow definition.
+# The current version of a saved definition.
 workflow_definitions = table(
     "workflow_definitions",
     uuid_pk(),
@@ -87,7 +87,7 @@ workflow_definitions = table(
     index("workflow_definitions_triggered", "id", where="body ? 'on'"),
 )
 
-# One version of a saved workflow definition.
+# One version of a saved definition.
 definition_versions = table(
     "definition_versions",
     required("workspace_id", sa.Uuid),

@@ -1,4 +1,4 @@
-"""Tables for integrations, such as webhooks and Slack, and for the messages sent to them."""
+"""Tables for integrations and their deliveries."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB

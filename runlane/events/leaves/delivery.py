@@ -1,4 +1,4 @@
-"""Event types for notifications, integrations and dead letters (events that a consumer gave up on).
+"""Event types for notifications, integrations and dead letters.
 
 Events about failed deliveries are not sent to integrations, because sending them could fail too and cause an
 endless loop.

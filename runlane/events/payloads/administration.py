@@ -93,7 +93,7 @@ class WorkflowPayload(ActionPayload):
 
 
 class ToolPayload(ActionPayload):
-    """A connector (a containerized scan tool) was added, enabled or disabled.
+    """A connector was added, enabled or disabled.
 
     `value` holds its slug, version and image digest.
     """

@@ -20,7 +20,7 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """New assets in a project matched a trigger, which is a rule that starts a scan automatically.
+    """New assets in a project matched a trigger.
 
     `definition_id` identifies the scan definition that contains the trigger. `cause` is the type of the event
     that matched.
@@ -67,7 +67,7 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """A trigger (a rule that starts a scan automatically) matched events, but its scan was not started.
+    """A trigger matched events, but its scan was not started.
 
     `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
     is the type of one matching event, and `run_id` is the run that emitted that event.

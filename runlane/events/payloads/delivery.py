@@ -54,7 +54,7 @@ class IntegrationTicket(IntegrationPayload):
 
 
 class DeadLetterCreated(Payload):
-    """An event consumer failed repeatedly to handle an event, and set it aside as a dead letter."""
+    """A lane failed repeatedly to handle an event, and set it aside as a dead letter."""
 
     letter_id: UUID
     lane: str
@@ -66,7 +66,7 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """An event consumer retried an event that it had given up on (a dead letter).
+    """A lane redrove a dead letter.
 
     `has_succeeded` says whether the retry succeeded.
     """

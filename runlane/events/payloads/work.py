@@ -14,7 +14,7 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """A task in the work queue (a work item) completed.
+    """A work item completed.
 
     `is_late` is true if the worker finished after losing its claim on the item, for example because the lease
     had expired.
@@ -66,7 +66,7 @@ class WorkItemCancelled(WorkItemPayload):
 
 
 class WorkItemEmitted(WorkItemPayload):
-    """A custom event that a user's code created while processing a work item (a task in the work queue).
+    """A custom event that a user's code created while processing a work item.
 
     The user's code chooses `name` and `data`. The event is published when the work item completes.
     """

@@ -41,7 +41,7 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 
 
 class BaseTransport(Generic[ConfigT, SecretsT]):
-    """The base class for sending messages to one kind of integration, such as Slack.
+    """The base class of transports.
 
     It validates the integration's settings. A subclass sets `config_model` and `secrets_model`, and
     implements `send`.

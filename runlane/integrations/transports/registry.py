@@ -1,4 +1,4 @@
-"""The mapping from each kind of integration, such as Slack, to the class that sends its messages."""
+"""The mapping from each kind of integration to its transport."""
 
 from collections.abc import Mapping
 

@@ -41,7 +41,7 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.targets.selection import TargetSelection, source_from_selection
 
 MAX_MISSED_PER_SWEEP: Final = 200
-"""The most missed times that one maintenance pass records per schedule.
+"""The most missed times that one sweep records per schedule.
 
 The next pass continues from there.
 """

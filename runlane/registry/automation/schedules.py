@@ -1,7 +1,7 @@
 """Creation, modification and listing of schedules.
 
-The database is authoritative. Each change queues a request for a background task to copy the schedule's
-current row to Temporal, so it is harmless if requests are handled twice or out of order.
+The database is authoritative. Each change queues a command to copy the schedule's current row to Temporal, so
+it is harmless if commands are handled twice or out of order.
 """
 
 from collections.abc import Mapping, Sequence
@@ -212,7 +212,7 @@ async def get_schedule(
 async def set_expected_firing(conn: Connection, schedule_id: UUID, due_at: datetime | None) -> None:
     """Store the next time at which a schedule is due to start a scan.
 
-    Periodic maintenance uses this time to detect that Temporal has failed to trigger the schedule.
+    A sweep uses this time to detect that Temporal has failed to trigger the schedule.
     """
     await query.execute(conn, update(schedules).filter_by(id=schedule_id).values(expected_at=due_at))
 

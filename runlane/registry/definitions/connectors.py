@@ -1,4 +1,4 @@
-"""Registration of connectors, which are scan tools packaged as container images.
+"""Registration of connectors.
 
 A connector belongs to one workspace or is shared by all. It has a `connectors` row for its manifest. It also
 has a `tools` row, so its jobs are handled like those of a built-in tool. If a shared connector and a
@@ -28,7 +28,7 @@ QUOTA: Final = Quota("connector", connectors, 200)
 
 @dataclass(frozen=True, slots=True)
 class NewConnector:
-    """A request to register a containerized scan tool. It is for all workspaces if `workspace_id` is None."""
+    """A request to register a connector. It is for all workspaces if `workspace_id` is None."""
 
     workspace_id: UUID | None
     manifest: Manifest
@@ -42,7 +42,7 @@ class NewConnector:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorRow:
-    """A registered connector (a containerized scan tool).
+    """A registered connector.
 
     `is_changed` tells whether the operation that returned this row changed it.
     """
@@ -75,7 +75,7 @@ _HINT: Final = "See `runlane config connector list`."
 
 
 async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:
-    """Register a containerized scan tool (connector), or replace its manifest. Idempotent.
+    """Register a connector, or replace its manifest. Idempotent.
 
     A new manifest applies only to jobs that have not started yet. A disabled connector stays disabled.
 
@@ -114,7 +114,7 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> ConnectorRow:
-    """Enable or disable a containerized scan tool (connector). Idempotent.
+    """Enable or disable a connector. Idempotent.
 
     The change also applies to unfinished runs that use the tool, but running jobs are not stopped.
 
@@ -137,12 +137,12 @@ async def set_connector_enabled(
 
 
 async def list_connectors(conn: Connection, workspace_id: UUID | None) -> list[ConnectorRow]:
-    """Return the workspace's own containerized scan tools and the shared ones, sorted by slug."""
+    """Return the workspace's own connectors and the shared ones, sorted by slug."""
     return await query.fetch_all(conn, _SELECT.where(_is_visible(workspace_id)), ConnectorRow)
 
 
 async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> ConnectorRow:
-    """Return a workspace's containerized scan tool by its slug, or raise `connector.not_found`."""
+    """Return a workspace's connector by its slug, or raise `connector.not_found`."""
     statement = _SELECT.where(_is_visible(workspace_id), connectors.c.slug == slug).limit(1)
     return require_found(await query.fetch_optional(conn, statement, ConnectorRow), "connector", slug, _HINT)
 
@@ -150,7 +150,7 @@ async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) 
 async def resolve_connectors(
     conn: Connection, workspace_id: UUID, slugs: Collection[str]
 ) -> dict[str, Connector]:
-    """Return a workspace's containerized scan tools by their slugs. Unknown slugs are omitted."""
+    """Return a workspace's connectors by their slugs. Unknown slugs are omitted."""
     if not slugs:
         return {}
     statement = _SELECT.where(_is_visible(workspace_id), query.any_of(connectors.c.slug, slugs))
@@ -159,7 +159,7 @@ async def resolve_connectors(
 
 
 async def get_manifest(conn: Connection, tool_id: str) -> Mapping[str, object] | None:
-    """Return the manifest of a containerized scan tool, or None if the tool is built in."""
+    """Return the manifest of a connector, or None if the tool is built in."""
     manifest: Mapping[str, object] | None = await query.fetch_value(conn, _SELECT_MANIFEST, tool_id=tool_id)
     return manifest
 

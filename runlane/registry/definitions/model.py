@@ -199,7 +199,7 @@ class StepDefinition:
 
     @property
     def tool_name(self) -> str:
-        """The name of the step's tool: a built-in tool's name or a containerized tool's slug."""
+        """The name of the step's tool: a built-in tool's name or a connector's slug."""
         return self.tool_id if self.connector is None else self.connector.manifest.slug
 
     def config_errors(self) -> dict[str, str]:
@@ -271,8 +271,8 @@ class Definition:
     def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
         """Return a copy of this scan definition with the options of each step's config profile filled in.
 
-        A config profile is a saved, named set of tool options. `options` maps `(tool id, profile name)` to
-        the profile's options. A step's own options take precedence.
+        `options` maps `(tool id, profile name)` to the profile's options. A step's own options take
+        precedence.
 
         Raises:
             Invalid: The combined options are too large (`definition.too_large`).
@@ -334,7 +334,7 @@ def validate_options(
 def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
     """Return the tool names in a raw scan definition that do not belong to built-in tools.
 
-    The caller can look them up as the slugs of containerized tools (connectors).
+    The caller can look them up as the slugs of connectors.
     """
     tools = (step.get("run") for step in _raw_steps(document).values())
     return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
@@ -345,7 +345,7 @@ def parse_definition(
 ) -> Definition:
     """Parse and validate a scan definition.
 
-    `connectors` maps slugs to the containerized tools that the definition's steps may use.
+    `connectors` maps slugs to the connectors that the definition's steps may use.
 
     Raises:
         Invalid: `definition.invalid`, with one entry in `fields` per error, or `definition.inline_secret` if

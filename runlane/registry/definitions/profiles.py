@@ -1,4 +1,4 @@
-"""Config profiles: named sets of tool options that workflow steps use as defaults.
+"""Storage of config profiles, which steps use as defaults.
 
 A run copies the options when it starts, so changing or deleting a profile affects only later runs.
 """
@@ -40,7 +40,7 @@ ORDERS: Final[Orders] = {
 
 @dataclass(frozen=True, slots=True)
 class NewProfile:
-    """A request to save a named set of tool options (a config profile) for the tool `tool_id`."""
+    """A request to save a config profile for the tool `tool_id`."""
 
     workspace_id: UUID
     tool_id: str
@@ -50,7 +50,7 @@ class NewProfile:
 
 @dataclass(frozen=True, slots=True)
 class ConfigProfileRow:
-    """A stored config profile (a named set of tool options), unique by workspace, tool and name."""
+    """A stored config profile, unique by workspace, tool and name."""
 
     id: UUID
     workspace_id: UUID
@@ -65,7 +65,7 @@ _TOOL_AND_NAME: Final = tuple_(config_profiles.c.tool_id, config_profiles.c.name
 
 
 async def save_profile(conn: Connection, request: NewProfile, audit: AuditContext) -> ConfigProfileRow:
-    """Create a config profile (a named set of tool options), or replace its options.
+    """Create a config profile, or replace its options.
 
     Idempotent. An audit event is written only if something changed.
 
@@ -97,7 +97,7 @@ async def save_profile(conn: Connection, request: NewProfile, audit: AuditContex
 async def delete_profile(
     conn: Connection, workspace_id: UUID, profile_id: UUID, audit: AuditContext
 ) -> ConfigProfileRow:
-    """Delete a config profile (a named set of tool options).
+    """Delete a config profile.
 
     Scan definitions that still refer to it can no longer be started.
 
@@ -116,15 +116,13 @@ async def delete_profile(
 
 
 async def list_profiles(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ConfigProfileRow]:
-    """Return one page of a workspace's config profiles (named sets of tool options), newest first."""
+    """Return one page of a workspace's config profiles, newest first."""
     statement = select(*_COLUMNS).where(config_profiles.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page, ConfigProfileRow)
 
 
 async def with_profiles(conn: Connection, workspace_id: UUID, definition: Definition) -> Definition:
     """Return a copy of a scan definition with the options of each step's config profile filled in.
-
-    A config profile is a saved, named set of tool options, to which a step can refer by name.
 
     Raises:
         Invalid: `config_profile.unknown`, listing every step whose profile is missing;
@@ -169,7 +167,7 @@ async def require_secrets(conn: Connection, workspace_id: UUID, definition: Defi
 
 
 async def _find_connector(conn: Connection, request: NewProfile) -> Connector | None:
-    """Return the containerized tool that a config profile is for, or None if its tool is built in."""
+    """Return the connector that a config profile is for, or None if its tool is built in."""
     if request.tool_id in TOOLS:
         return None
     found = await connectors.resolve_connectors(conn, request.workspace_id, [request.tool_id])

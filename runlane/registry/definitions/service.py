@@ -78,7 +78,7 @@ class DefinitionVersionRow:
 async def read_definition(
     conn: Connection, workspace_id: UUID, source: bytes | str | Mapping[str, object]
 ) -> Definition:
-    """Parse a scan definition, and look up any containerized tools that its steps use.
+    """Parse a scan definition, and look up any connectors that its steps use.
 
     Raises:
         Invalid: `definition.invalid`; `definition.inline_secret` if an option contains a credential.

@@ -1,7 +1,7 @@
 """Records of when each scan worker last polled its Temporal task queues.
 
-The gateway, which is the workers' proxy to Temporal, writes these records. `runlane.maintenance.workers`
-reads them to detect a worker that still sends heartbeats but has stopped polling.
+The gateway writes these records. `runlane.maintenance.workers` reads them to detect a worker that still sends
+heartbeats but has stopped polling.
 """
 
 from collections.abc import Collection
@@ -39,7 +39,7 @@ WHERE w.id = $1 AND w.not_polling <> '{}' AND NOT EXISTS (
 
 @dataclass(frozen=True, slots=True)
 class WorkerPoll:
-    """A task queue poll by one worker process for one toolset (group of tools)."""
+    """A task queue poll by one worker process for one toolset."""
 
     worker_id: UUID
     incarnation: UUID
@@ -65,7 +65,7 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 
 
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that a gateway (the workers' proxy to Temporal) was healthy for the last `healthy_s` seconds.
+    """Record that a gateway was healthy for the last `healthy_s` seconds.
 
     Workers cannot poll while the gateways are down. This record keeps them from being flagged as not polling
     because of such an outage.

@@ -120,7 +120,7 @@ async def record_losses(conn: Connection, worker_ids: Sequence[UUID]) -> None:
 
 
 async def handle_lost_workers(conn: Connection, rows: Sequence[Record], reason: LossReason) -> list[UUID]:
-    """Record that these scan workers died or disconnected, and signal workflows to requeue their jobs.
+    """Record that these scan workers died or disconnected, and nudge workflows to requeue their jobs.
 
     The caller must already have marked the workers as offline. Each of `rows` has the columns of `workers`,
     plus `gone_at`. Returns the workers' ids.

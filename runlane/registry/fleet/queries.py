@@ -1,4 +1,4 @@
-"""Queries for scan workers' state, which their proxy to Temporal (the gateway) uses to authorize requests."""
+"""Queries for scan workers' state, which the gateway uses to authorize requests."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

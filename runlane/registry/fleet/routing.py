@@ -2,11 +2,11 @@
 """Routing of jobs to Temporal task queues, and rerouting when workers come and go.
 
 A worker serves one workspace, one internal network of a workspace, or all workspaces (a shared worker). Each
-such pool of workers has one task queue per toolset (group of tools). Shared workers run in the platform's
-network, so they never receive jobs marked `workspace_workers_only`.
+such pool of workers has one task queue per toolset. Shared workers run in the platform's network, so they
+never receive jobs marked `workspace_workers_only`.
 
 If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, the
-workflows with jobs on that queue are signaled to send them to another queue.
+workflows with jobs on that queue are nudged to send them to another queue.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -71,8 +71,8 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
     """Tell the workflows of blocked runs that these scan workers have come online.
 
-    A run is blocked if it cannot start its jobs. It is signaled only if its workspace may use one of the
-    workers. Returns the number of signals queued.
+    A run is blocked if it cannot start its jobs. It is nudged only if its workspace may use one of the
+    workers. Returns the number of nudges queued.
     """
     return await _nudge(conn, _BLOCKED, worker_ids)
 
@@ -80,16 +80,16 @@ async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
     """Wake the workflows whose jobs are stuck on a task queue because its last worker has left.
 
-    `worker_ids` are the workers that left. Returns the number of signals queued.
+    `worker_ids` are the workers that left. Returns the number of nudges queued.
     """
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
 async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Signal workflows to requeue their jobs after these scan workers have died or been revoked.
+    """Nudge workflows to requeue their jobs after these scan workers have died or been revoked.
 
-    A workflow is signaled if it has jobs running on one of the workers, or waiting on a task queue that now
-    has no worker. Returns the number of signals queued.
+    A workflow is nudged if it has jobs running on one of the workers, or waiting on a task queue that now has
+    no worker. Returns the number of nudges queued.
 
     Call this only once per transaction. Each call locks runs in order, so two calls could deadlock.
     """
@@ -145,9 +145,9 @@ WHERE zone_id <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """The task queues that can receive a workspace's jobs for one group of tools (toolset).
+    """The task queues that can receive a workspace's jobs for one toolset.
 
-    `slots` maps each pool of online workers to the number of job batches that it can run at once. The keys:
+    `slots` maps each pool of online workers to the number of batches that it can run at once. The keys:
 
     - `("shared", None)`: the workers that all workspaces share.
     - `("workspace", network id)`: the workspace's own workers in that internal network.
@@ -160,7 +160,7 @@ class Routes:
 
     @property
     def is_served(self) -> bool:
-        """Whether any online worker can run the workspace's jobs for this group of tools."""
+        """Whether any online worker can run the workspace's jobs for this toolset."""
         return sum(self.slots.values()) > 0
 
     @property
@@ -188,7 +188,7 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue for some jobs, and how many job batches that queue's workers can run at once.
+        """Return the task queue for some jobs, and how many batches that queue's workers can run at once.
 
         `zone` says which workers may run the jobs. It is an internal network's id, `WORKSPACE_ONLY` for the
         workspace's own workers, or `NO_NETWORK` to also allow the workers that all workspaces share. Shared
@@ -224,7 +224,7 @@ async def recall_stranded_jobs(
 ) -> None:
     """Take back a step's pending jobs from task queues that have no online worker, so they can be rerouted.
 
-    Only the task queues in `queues` are checked. The step's workflow is signaled to stop waiting for the
+    Only the task queues in `queues` are checked. The step's workflow is nudged to stop waiting for the
     activities that were to run the jobs. Does nothing if no online worker could run the step's tool.
     """
     dead = set(queues) - routes.live_queues

@@ -7,7 +7,7 @@ second process with the same token cannot register while the first is alive.
 
 If `workspace_id` is None, all workspaces share the worker, and no events are published about it.
 
-The caller owns the transaction. This module never changes jobs: it signals their workflows to requeue them.
+The caller owns the transaction. This module never changes jobs: it nudges their workflows to requeue them.
 """
 
 import hmac
@@ -95,7 +95,7 @@ class Worker:
 
     @property
     def queues(self) -> dict[str, str]:
-        """The task queue that the worker may poll for each of its toolsets (groups of tools)."""
+        """The task queue that the worker may poll for each of its toolsets."""
         if self.workspace_id is None:
             return {toolset: names.shared_scan_queue(toolset) for toolset in self.toolsets}
         return {
@@ -226,7 +226,7 @@ async def enroll(
 ) -> tuple[Worker, str]:
     """Register a new scan worker and return `(worker, token)`. Only a digest of the token is stored.
 
-    Not idempotent: a retry creates a second worker, and periodic maintenance takes the unused one offline.
+    Not idempotent: a retry creates a second worker, and a sweep takes the unused one offline.
 
     Raises:
         NotFound: `network.not_found`, if the worker's internal network has just been deleted.
@@ -322,10 +322,10 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    If a task queue now has no worker, the workflows with jobs on that queue are signaled to reroute them.
+    If a task queue now has no worker, the workflows with jobs on that queue are nudged to reroute them.
     """
-    # Workflows with jobs running on this worker are not signaled. They get those jobs back in the worker's
-    # activity results, and an earlier signal would make them treat the jobs as lost.
+    # Workflows with jobs running on this worker are not nudged. They get those jobs back in the worker's
+    # activity results, and an earlier nudge would make them treat the jobs as lost.
     statement = (
         update(workers)
         .where(workers.c.id == worker.worker_id, workers.c.incarnation == bindparam("current"))
@@ -487,7 +487,7 @@ def update_worker(workspace_id: UUID | None, worker_id: UUID) -> Update:
 
 
 async def notify_gateways(conn: Connection, worker_id: UUID) -> None:
-    """Tell the gateways (the workers' proxies to Temporal) to reload a worker's row after the commit."""
+    """Tell the gateways to reload a worker's row after the commit."""
     await query.execute(conn, select(func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))))
 
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Storage of the vulnerabilities that scans found (findings) in the `vulnerabilities` table."""
+"""Storage of findings in the `vulnerabilities` table."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Helpers without I/O for adding scan results to the inventory: counters, deduplication and coverage.
+"""Helpers without I/O for merging: counters, deduplication and coverage.
 
 A job's "coverage" is its report of what it examined, such as a port range. Coverage decides whether a known
 entry, such as an open port, has disappeared when a scan does not report it. The entry counts as absent only

@@ -1,10 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Locking and lookup of a job's subject, which is the target or asset that it scanned.
 
-A transaction takes advisory locks on its jobs' targets before it adds their results to the inventory. The
-locks are taken in a fixed order to prevent deadlocks. They cover whole targets, because the result for one
-host can affect the target's other hosts. The subject's own row is locked only against deletion, with
-`FOR KEY SHARE`.
+A transaction takes advisory locks on its jobs' targets before it merges their results. The locks are taken in
+a fixed order to prevent deadlocks. They cover whole targets, because the result for one host can affect the
+target's other hosts. The subject's own row is locked only against deletion, with `FOR KEY SHARE`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -117,8 +116,8 @@ class HasSubject(Protocol):
 async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[HasSubject]]) -> None:
     """Lock the targets of the given jobs until the transaction ends. The locks are reentrant.
 
-    A transaction that adds several groups of results to the inventory must first call this once with all of
-    their jobs, so that the locks are taken in a fixed order and cannot deadlock.
+    A transaction that merges several groups of results must first call this once with all of their jobs, so
+    that the locks are taken in a fixed order and cannot deadlock.
     """
     ids = {job.target_id for jobs in groups.values() for job in jobs if job.target_id is not None}
     if port_scans := groups.get(Category.PORTS_SCANNER):

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job creation ("admission"): one pending job for each target, asset or service that a step scans.
+"""Admission: creating one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job per IP address of an asset, because each address may be excluded from scanning or
-need different workers; `port_jobs` then combines and splits those of the built-in scanner. An excluded host
-still gets a job, marked as skipped, so that operators can see it.
+need different workers; `port_jobs` then combines and splits those of the probe. An excluded host still gets a
+job, marked as skipped, so that operators can see it.
 
 A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks,
 and a cursor on the step tracks the progress. The unique key of `jobs` makes a repeated chunk harmless. Each

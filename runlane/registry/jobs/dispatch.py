@@ -44,11 +44,12 @@ SUSPECT_RECHECK_S: Final = 60.0
 """Recheck interval while a possible poison job waits for another one, perhaps of a different run, to end."""
 
 NO_WORKER_RECHECK_S: Final = 600.0
-"""Recheck interval for jobs without an online worker, in case the signal sent when one joins is lost."""
+"""Recheck interval for jobs without an online worker, in case the nudge sent when one joins is lost."""
 
 PAUSED_RECHECK_S: Final = 21_600.0
-"""Recheck interval for a paused step or disabled tool, in case the signal is lost. It is long because each
-check adds about six history events and a pause can last for weeks."""
+"""Recheck interval for a paused step or disabled tool, in case the nudge is lost. It is long because each
+check adds about six history events and a pause can last for weeks.
+"""
 
 SUSPECT: Final = "losses >= 2"
 """SQL for a possible poison job: one that lost two workers (index `jobs_suspect`). Such jobs run one at a
@@ -236,7 +237,7 @@ class BatchSelector:
 
     @property
     def worker_slots(self) -> int:
-        """The total number of job batches that the online workers can run at once for this step's tool.
+        """The online workers' total slots for this step's toolset, in batches.
 
         Valid only after `select` has been called.
         """
@@ -309,7 +310,7 @@ class BatchSelector:
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
-        """Leave jobs out of the next batches if their rate limit (packets or requests per second) is used up.
+        """Leave jobs out of the next batches if their rate limit is used up.
 
         Returns the capacity that the workspace's rate limits have left.
         """
@@ -379,8 +380,8 @@ class BatchSelector:
     async def _select_suspect(self) -> list[list[Record]]:
         """Select one job that is suspected of crashing workers, so that it runs in a batch of its own.
 
-        Only one such job at a time may be queued or running per workspace and group of tools. If there
-        already is one, nothing is selected.
+        Only one such job at a time may be queued or running per workspace and toolset. If there already is
+        one, nothing is selected.
         """
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
@@ -517,7 +518,7 @@ WHERE jobs.id = u.id
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
 # Jobs are already locked here, and a cancel or priority change holding the run's row may be waiting for them,
-# so waiting could deadlock. That transaction signals the workflow, whose next call sets the reason.
+# so waiting could deadlock. That transaction nudges the workflow, whose next call sets the reason.
 _SET_BLOCKED_REASON = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED

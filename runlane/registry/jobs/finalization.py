@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job finalization: recording the outcome of each job attempt in a batch.
 
-One transaction locks the jobs, adds their results to the inventory and updates their statuses, in that order.
-A job is changed only if it is still in progress and has the expected attempt number. A cancelled job
-therefore stays cancelled, and repeating the transaction has no effect.
+One transaction locks the jobs, merges their results and updates their statuses, in that order. A job is
+changed only if it is still in progress and has the expected attempt number. A cancelled job therefore stays
+cancelled, and repeating the transaction has no effect.
 
 A batch is normally finalized when its Temporal activity ends. In a slow batch, the jobs that have finished
 are finalized earlier, so that one long job does not delay the others' results.
@@ -123,7 +123,7 @@ class OpenAttempt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """Scan records that a worker has submitted and that have not yet been added to the inventory.
+    """Scan records that a worker has submitted and that have not yet been merged.
 
     The records are either in `body` or in object storage under `object_key`.
     """
@@ -437,8 +437,8 @@ async def discard_results(
     """Delete the raw job results that are no longer needed.
 
     The candidates are the results in `result_ids` and all results of the batches in `dispatch_ids`. A
-    candidate is kept if a job in progress still refers to it, or if it could not be added to the inventory
-    and may be tried again.
+    candidate is kept if a job in progress still refers to it, or if it could not be merged and may be tried
+    again.
 
     Returns the object storage keys that the caller should delete after committing.
     """
@@ -480,9 +480,9 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows to process the results of finished jobs without waiting for the rest of their batch.
+    """Nudge workflows to process the results of finished jobs without waiting for the rest of their batch.
 
-    Only long-running batches are considered. Returns the number of signals queued.
+    Only long-running batches are considered. Returns the number of nudges queued.
     """
     # Uses the indexes dispatches_open and job_attempts_dispatch.
     rows = await conn.fetch(_SLOW_WORKFLOWS, limit)
@@ -490,6 +490,6 @@ async def nudge_slow_batches(conn: Connection, limit: int) -> int:
 
 
 async def list_slow_batches(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
-    """Return the ids of a workflow's long-running job batches that have results to add to the inventory."""
+    """Return the ids of a workflow's long-running batches that have results to merge."""
     # Uses the index dispatches_open.
     return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id)]

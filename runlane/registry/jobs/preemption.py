@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Interruption of running jobs when a blackout window (a period without scanning) begins.
+"""Interruption of running jobs when a blackout window begins.
 
 This applies to windows with the `cancel` policy. The worker kills the job's process, and the job is requeued
 for the end of the window without using up a retry. Results already submitted are kept. Other jobs in the same
@@ -77,7 +77,7 @@ RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, j
 
 
 async def find_workspaces(conn: Connection) -> list[UUID]:
-    """Return the workspaces that may have to interrupt running jobs now because of a no-scan period."""
+    """Return the workspaces that may have to interrupt running jobs now because of a blackout window."""
     window = blackout_windows.c
     statement = (
         select(window.workspace_id)
@@ -89,7 +89,7 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 
 
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
-    """Interrupt and requeue up to `CHUNK_SIZE` running jobs because a no-scan period (blackout) has begun.
+    """Interrupt and requeue up to `CHUNK_SIZE` running jobs because a blackout window has begun.
 
     Interrupting a job kills its process, so any other jobs in that process are requeued too. Safe to retry
     and to run concurrently.

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Temporary storage (staging) of scan workers' results, until they are added to the inventory.
+"""Staging of scan workers' results until they are merged.
 
 Each submission is a row of `job_results`. A small result is stored in that row. For a large result, the
 worker reserves a key in object storage, uploads the data and then submits the key. A quota limits each
@@ -155,7 +155,7 @@ WHERE a.dispatch_id = $1 AND a.worker_id = $2 AND a.incarnation = $3 AND a.stage
 
 
 async def stage_results(conn: Connection, submission: ResultSubmission) -> StagingResult:
-    """Store the job results that a worker submitted, so that they can be added to the inventory later.
+    """Store the job results that a worker submitted, so that they can be merged later.
 
     Results of job attempts that the worker no longer owns are ignored. Idempotent. One statement makes all
     changes, so no transaction is needed.
@@ -335,8 +335,8 @@ async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> lis
 async def delete_expired_uploads(conn: Connection, upload_ids: Sequence[UUID]) -> list[str]:
     """Delete expired reservations for uploading job results, and return the object keys that are now unused.
 
-    The caller deletes those objects from the bucket after committing. If it crashes first, a periodic
-    maintenance task deletes them.
+    The caller deletes those objects from the bucket after committing. If it crashes first, a sweep deletes
+    them.
     """
     statement = delete(uploads).where(query.any_of(uploads.c.id, upload_ids), _IS_EXPIRED)
     return await find_unreferenced_keys(

@@ -1,4 +1,4 @@
-"""Time calculations for one-off and weekly blackout windows (periods without scanning). No I/O."""
+"""Time calculations for one-off and weekly blackout windows. No I/O."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from runlane.core.errors import Invalid
 
 
 class BlackoutPolicy(StrEnum):
-    """The way to handle jobs that are already running when a no-scan period (blackout window) begins."""
+    """The way to handle jobs that are already running when a blackout window begins."""
 
     FINISH = "finish"
     CANCEL = "cancel"  # They are killed without using a retry, and run again after the window closes.
@@ -36,7 +36,7 @@ class OneOffPeriod:
 
 
 def open_until(window: WeeklyPeriod | OneOffPeriod, now: datetime) -> datetime | None:
-    """Return when a no-scan period (blackout window) ends, or None if it is not in effect at `now`."""
+    """Return when a blackout window ends, or None if it is not in effect at `now`."""
     if isinstance(window, OneOffPeriod):
         return window.ends_at if window.starts_at <= now < window.ends_at else None
     zone = ZoneInfo(window.time_zone)
@@ -51,7 +51,7 @@ def open_until(window: WeeklyPeriod | OneOffPeriod, now: datetime) -> datetime |
 
 
 def check_window(window: WeeklyPeriod | OneOffPeriod) -> None:
-    """Validate a no-scan period (blackout window), rejecting one that could never be in effect.
+    """Validate a blackout window, rejecting one that could never be in effect.
 
     Raises:
         Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;

@@ -39,7 +39,7 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewWindow:
-    """A request to create a period during which nothing is scanned (a blackout window).
+    """A request to create a blackout window.
 
     If no target, group, tag or network is given, it covers the whole workspace. Groups and networks are given
     by name or id.
@@ -56,7 +56,7 @@ class NewWindow:
 
 @dataclass(frozen=True, slots=True)
 class BlackoutRow:
-    """A stored no-scan period (blackout window), which either occurs once or repeats weekly."""
+    """A stored blackout window, which either occurs once or repeats weekly."""
 
     id: UUID
     target_id: UUID | None
@@ -77,7 +77,7 @@ class BlackoutRow:
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """A no-scan period (blackout window) that is in effect now."""
+    """A blackout window that is in effect now."""
 
     until: datetime
     target_id: UUID | None
@@ -89,7 +89,7 @@ class OpenWindow:
 
     @property
     def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The `(target id, group id, tag, network id)` to which this no-scan period applies.
+        """The `(target id, group id, tag, network id)` to which this blackout window applies.
 
         All four are None if it applies to the whole workspace.
         """
@@ -97,7 +97,7 @@ class OpenWindow:
 
     @property
     def text(self) -> str:
-        """The message that tells users that their jobs are waiting for this no-scan period to end."""
+        """The message that tells users that their jobs are waiting for this blackout window to end."""
         suffix = f": {self.reason}" if self.reason else ""
         return f"blackout until {self.until:%Y-%m-%d %H:%M:%S} UTC{suffix}"
 
@@ -109,7 +109,7 @@ _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 
 
 def covers_sql(job: str, *, first: int) -> str:
-    """Build a SQL condition for whether a no-scan period (blackout window) applies to a job.
+    """Build a SQL condition for whether a blackout window applies to a job.
 
     `job` is the alias of the jobs table. The query must pass the window's target, group, tag and network as
     four consecutive parameters. For example, with `first=3` they are `$3` to `$6`.
@@ -156,7 +156,7 @@ WHERE workspace_id = $2 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1
 
 
 async def create_window(conn: Connection, request: NewWindow, audit: AuditContext) -> BlackoutRow:
-    """Create a no-scan period (blackout window), and signal the workspace's unfinished runs to obey it.
+    """Create a blackout window, and nudge the workspace's unfinished runs to obey it.
 
     Raises:
         Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;
@@ -189,7 +189,7 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
 async def delete_window(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext
 ) -> BlackoutRow:
-    """Delete a no-scan period (blackout window), and let the jobs that it postponed start now.
+    """Delete a blackout window, and let the jobs that it postponed start now.
 
     Raises:
         NotFound: `blackout.not_found`.
@@ -211,7 +211,7 @@ async def list_windows(conn: Connection, workspace_id: UUID) -> list[BlackoutRow
 async def list_open_windows(
     conn: Connection, workspace_id: UUID, *, lock: bool = False
 ) -> Sequence[OpenWindow]:
-    """Return the no-scan periods (blackout windows) in effect now, starting with the one that ends last.
+    """Return the blackout windows in effect now, starting with the one that ends last.
 
     Set `lock` to lock the windows' rows if you will postpone jobs because of them. To avoid a deadlock with
     `delete_window`, lock the windows before any run.
@@ -229,9 +229,9 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Postpone the jobs of a step that fall under a no-scan period (blackout window), until the period ends.
+    """Postpone the jobs of a step that fall under a blackout window, until it ends.
 
-    Returns one user-facing message for each period that is delaying the step's jobs.
+    Returns one user-facing message for each window that is delaying the step's jobs.
     """
     # Uses the index jobs_live.
     reasons = []
@@ -244,7 +244,7 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
 
 
 async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_id: UUID) -> None:
-    """Postpone the jobs of a batch that fall under a no-scan period (blackout window) now in effect.
+    """Postpone the jobs of a batch that fall under a blackout window now in effect.
 
     The postponed jobs are removed from the batch.
     """
@@ -262,7 +262,7 @@ def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:
 async def _announce_change(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Audit a change to a no-scan period, and signal the workflows of unfinished runs to apply it."""
+    """Audit a change to a blackout window, and nudge unfinished runs to apply it."""
     open_runs = select(job_histories.c.id).filter_by(workspace_id=workspace_id, closed_at=None).order_by("id")
     if run_ids := await query.fetch_values(conn, open_runs):
         await commands.nudge_runs(conn, run_ids)

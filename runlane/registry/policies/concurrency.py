@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a group of tools.
+"""Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a toolset.
 
 A transaction locks the rows of the applicable limits before it queues jobs or assigns them to a worker, so
 two transactions cannot use the same capacity.
@@ -36,7 +36,7 @@ MINUTE_S: Final = 60
 MAX_LIMIT: Final = 1_000_000
 """Upper bound for `max_in_progress` and `per_minute`."""
 RECHECK_S: Final = 300.0
-"""Recheck interval for a blocked step, in case a signal is lost. A check adds about six history events."""
+"""Recheck interval for a blocked step, in case a nudge is lost. A check adds about six history events."""
 
 _NUDGE_TIMEOUT_S: Final = 10
 """A workflow woken for free capacity loses its queue position if it does not dispatch within this time."""
@@ -46,7 +46,7 @@ _PRUNE_THRESHOLD: Final = 500
 
 
 def covers_sql(workspace: str, toolset: str) -> str:
-    """Build a SQL condition for whether the job limit aliased `l` applies to a workspace and tool group.
+    """Build a SQL condition for whether the job limit aliased `l` applies to a workspace and toolset.
 
     Both arguments are SQL expressions.
     """
@@ -195,7 +195,7 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
     A job limit caps concurrent jobs or job starts per minute. Workflows that wait for the same limit are
     served by longest wait, and within a workspace first by priority. If capacity is free, the workflows ahead
-    of `waiter` are signaled to use it. One that does not respond in time loses its place.
+    of `waiter` are nudged to use it. One that does not respond in time loses its place.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -221,7 +221,7 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 async def nudge_first_waiters(conn: Connection) -> int:
     """Wake the first workflow on the waiting list of each limit on job concurrency or start rate.
 
-    Call this when a run no longer needs capacity that it was using. Returns the number of signals queued.
+    Call this when a run no longer needs capacity that it was using. Returns the number of nudges queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -231,7 +231,7 @@ async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]
     """Wake workflows that are waiting to start jobs, if a step has ended and so freed capacity.
 
     If any batch in `dispatch_ids` belongs to a step that has ended, the first workflow on each job limit's
-    waiting list is signaled. Returns the number of signals queued.
+    waiting list is nudged. Returns the number of nudges queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -266,7 +266,7 @@ async def count_claims(
 
 @dataclass(frozen=True, slots=True)
 class JobLimitUsage:
-    """The current usage of the job limits that apply to a workspace and toolset (group of tools)."""
+    """The current usage of the job limits that apply to a workspace and toolset."""
 
     per_minute: Sequence[LimitUsage]
     in_progress: Sequence[LimitUsage]
@@ -293,7 +293,7 @@ async def get_limit_usage(conn: Connection, workspace_id: UUID, toolset: str) ->
 
 
 def describe_scope(workspace_id: UUID | None, toolset: str | None) -> str:
-    """Describe a job limit's scope, such as a workspace or a group of tools, for use in a message."""
+    """Describe a job limit's scope, such as a workspace or a toolset, for use in a message."""
     if workspace_id is None:
         return f"the toolset {toolset} in all workspaces"
     return f"the toolset {toolset}" if toolset else "the workspace"
@@ -345,8 +345,7 @@ def _compute_capacity(limit: Record, used: Record, unclaimed: int) -> JobCapacit
 class NewLimit:
     """A request for a job limit: a cap on concurrent jobs, on jobs started per minute, or on both.
 
-    Without `workspace_id`, all workspaces share the limit. Without `toolset` (a group of tools), it covers
-    every tool.
+    Without `workspace_id`, all workspaces share the limit. Without `toolset`, it covers every tool.
     """
 
     workspace_id: UUID | None
@@ -357,7 +356,7 @@ class NewLimit:
 
 @dataclass(frozen=True, slots=True)
 class LimitRow(NewLimit):
-    """A stored cap on concurrent jobs or job starts, unique by workspace and group of tools (toolset)."""
+    """A stored cap on concurrent jobs or job starts, unique by workspace and toolset."""
 
     id: UUID
     created_at: datetime
@@ -435,7 +434,7 @@ async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[Limit
 
 
 async def validate_toolset(conn: Connection, toolset: str | None) -> None:
-    """Raise `Invalid` if a toolset (group of tools) is named but no tool belongs to it."""
+    """Raise `Invalid` if a toolset is named but no tool belongs to it."""
     if toolset is not None and not await query.exists(conn, tools, tools.c.toolset == toolset):
         detail = f"Unknown toolset '{toolset}'. Use the toolset of a built-in tool or a connector."
         raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
@@ -460,7 +459,7 @@ async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
 async def _announce_change(
     conn: Connection, limit: LimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Audit a change to a job limit, and signal the runs that it may have been holding back."""
+    """Audit a change to a job limit, and nudge the runs that it may have been holding back."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     caps = f"{limit.max_in_progress or '-'} in progress, {limit.per_minute or '-'} a minute"
     summary = f"{describe_scope(limit.workspace_id, limit.toolset)}: {caps}"

@@ -58,7 +58,7 @@ class SharedUsage:
 
     @property
     def max_slots(self) -> int:
-        """The most job batches that this workspace may run at once on shared workers.
+        """The most batches that this workspace may run at once on shared workers.
 
         The cap applies only while other workspaces are waiting for those workers.
         """
@@ -76,14 +76,14 @@ class SharedUsage:
 
 @dataclass(frozen=True, slots=True)
 class ShareKey:
-    """A workspace and the toolset (group of tools) for which it uses shared workers."""
+    """A workspace and the toolset for which it uses shared workers."""
 
     workspace_id: UUID
     toolset: str
 
 
 async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collection[UUID] = ()) -> SharedUsage:
-    """Return a workspace's usage of the shared workers for one group of tools.
+    """Return a workspace's usage of the shared workers for one toolset.
 
     The batches in `exclude` are not counted.
     """
@@ -98,7 +98,7 @@ async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) 
     """Return a workspace's usage of the shared scan workers, to decide whether it may start another batch.
 
     `dispatch_id` is that batch, which is not counted in the usage. A lock is held until the transaction ends,
-    so that only one such decision is made at a time for each group of tools.
+    so that only one such decision is made at a time for each toolset.
     """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -1,8 +1,8 @@
 # SQL interpolates only constants; values are bound parameters.
-"""Pauses of scanning for a run, a group of tools, a workspace or the whole platform.
+"""Pauses of scanning for a run, a toolset, a workspace or the whole platform.
 
 Running jobs finish, but no more are sent to workers. If a worker tries to claim a paused job that was sent
-earlier, the job is requeued without using up a retry. Creating or ending a pause signals the workflows of the
+earlier, the job is requeued without using up a retry. Creating or ending a pause nudges the workflows of the
 affected runs, so that it takes effect at once.
 """
 
@@ -67,7 +67,7 @@ class PauseResult:
 
 
 def covers_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether a pause of scanning applies to a workspace, run and group of tools.
+    """Build a SQL condition for whether a pause of scanning applies to a workspace, run and toolset.
 
     The query must alias the `pauses` table as `p`. The arguments are SQL expressions.
     """
@@ -78,7 +78,7 @@ def covers_sql(workspace: str, run: str, toolset: str) -> str:
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether scanning is paused for a workspace, run and group of tools.
+    """Build a SQL condition for whether scanning is paused for a workspace, run and toolset.
 
     The arguments are SQL expressions.
     """
@@ -171,7 +171,7 @@ async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> lis
 
 
 async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext, action: AuditAction) -> None:
-    """Audit a change to a pause of scanning, and signal the affected runs to reload their state."""
+    """Audit a change to a pause, and nudge the affected runs."""
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)

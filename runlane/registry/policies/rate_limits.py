@@ -44,7 +44,7 @@ MAX_BYPASSES: Final = 32
 """How often other steps' jobs may overtake a waiting step before the rate limit is reserved for it."""
 
 RECHECK_S: Final = 60.0
-"""Recheck interval for a rate-limited step, in case the signal about freed rate capacity is lost."""
+"""Recheck interval for a rate-limited step, in case the nudge about freed rate capacity is lost."""
 
 WAITER_TIMEOUT_S: Final = 150
 """The time after which a step that no longer tries to dispatch stops counting as waiting for a rate limit."""
@@ -186,7 +186,7 @@ def _applies_to(workspace_id: UUID | None) -> query.Condition:
 async def _announce_change(
     conn: Connection, limit: RateLimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Audit a change to a rate limit, and signal the runs that it may have been holding back."""
+    """Audit a change to a rate limit, and nudge the runs that it may have been holding back."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     subject, value = names.rate_subject(limit.id), f"{limit.per_second}/s"
     await record_audit(
@@ -556,9 +556,9 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the runs that may be waiting for the rate limit capacity that these job batches have freed.
+    """Wake the runs that may be waiting for the rate limit capacity that these batches have freed.
 
-    Returns the number of signals queued.
+    Returns the number of nudges queued.
     """
     rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
     workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]

@@ -112,7 +112,7 @@ async def get_stored_result(
     """Return the raw result that a worker submitted for a job attempt.
 
     If `attempt` is None, the latest attempt that has a result is used. A raw result is available only until
-    it has been added to the inventory.
+    it has been merged.
 
     Raises:
         NotFound: `job.not_found`; `result.gone` if no result was submitted or it has been deleted.

@@ -131,7 +131,7 @@ async def cancel_run(
 ) -> CancelResult:
     """Cancel a run and its unfinished jobs. Idempotent.
 
-    Results that workers have already submitted for those jobs are not added to the inventory.
+    Results that workers have already submitted for those jobs are not merged.
 
     Raises:
         NotFound: `run.not_found`.

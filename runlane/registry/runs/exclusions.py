@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Creation and deletion of scan exclusions: domains, hosts, networks and ports that must not be scanned.
+"""Creation and deletion of exclusions.
 
 A new exclusion immediately skips or cancels the unfinished jobs that it forbids. Deleting the exclusion does
 not restore those jobs. Enforcement for later jobs is in `runlane.registry.policies.exclusions`.
@@ -54,7 +54,7 @@ class NewExclusion:
 
 @dataclass(frozen=True, slots=True)
 class ExclusionRow:
-    """A stored scan exclusion: a domain, host, network or port that must not be scanned.
+    """A stored exclusion.
 
     `jobs` is the number of jobs that were skipped or cancelled because of the exclusion. Only
     `create_exclusion` sets this field.

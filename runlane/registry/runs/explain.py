@@ -68,7 +68,7 @@ FROM heads ORDER BY toolset, priority, created_at, id
 
 @dataclass(frozen=True, slots=True)
 class BacklogEntry:
-    """The oldest of the pending jobs that have the same priority and toolset (group of scan tools)."""
+    """The oldest of the pending jobs that have the same priority and toolset."""
 
     toolset: str
     priority: Priority
@@ -81,10 +81,10 @@ class BacklogEntry:
 
 
 async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
-    """Return a workspace's oldest pending job for each combination of tool group (toolset) and priority.
+    """Return a workspace's oldest pending job for each combination of toolset and priority.
 
     The query stays fast however many jobs are pending: its cost depends only on the number of unfinished
-    steps and job batches.
+    steps and batches.
     """
     # Uses the indexes job_histories_open_by_workspace, jobs_dispatchable, dispatches_open and
     # jobs_dispatched.
@@ -252,7 +252,7 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """The rules that can delay the jobs of one group of tools, such as job limits and no-scan periods."""
+    """The rules that can delay the jobs of one toolset, such as job limits and blackout windows."""
 
     uses: JobLimitUsage
     shared: LimitUsage | None
@@ -267,7 +267,7 @@ class _ToolsetPolicies:
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:
-        """Describe the no-scan period (blackout window) that delays a job until `due_at`.
+        """Describe the blackout window that delays a job until `due_at`.
 
         Returns None if no such period ends at that time.
         """

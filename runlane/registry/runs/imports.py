@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Imports of scanner output files, such as nmap XML.
 
-One transaction stores the file as a run whose jobs already have their results. The run's workflow then adds
-those results to the inventory, as it would after a real scan.
+One transaction stores the file as a run whose jobs already have their results. The run's workflow then merges
+those results, as it would after a real scan.
 
 An import never marks a port as closed, a finding as resolved or an asset as gone. A file lists only what was
 found, so a missing item may simply not have been scanned.
@@ -88,8 +88,8 @@ class StartedImport:
 class ImportSummary:
     """The status of a scan file import, and the counts of the records processed so far.
 
-    `read` counts all processed records. Each of them is also counted in one of `merged` (written to the
-    inventory), `duplicate` and `rejected`.
+    `read` counts all processed records. Each of them is also counted in one of `merged`, `duplicate` and
+    `rejected`.
     """
 
     run_id: UUID
@@ -154,7 +154,7 @@ SELECT * FROM job ORDER BY ordinal
 
 
 async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
-    """Store a scan file's records as a new run, whose workflow then adds them to the inventory.
+    """Store a scan file's records as a new run, whose workflow then merges them.
 
     If `request.create_targets` is set, targets are created for hosts that belong to no existing target.
 

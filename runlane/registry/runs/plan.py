@@ -165,7 +165,7 @@ def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
     """Build the result of a dry run: how many jobs each step would send to each task queue.
 
     `draft` holds the job counts. `routes` holds the available task queues, and needs one entry for each
-    toolset (group of scan tools) that the steps use.
+    toolset that the steps use.
     """
     by_toolset = {entry.toolset: entry for entry in routes}
     steps = [_step_plan(step, draft.jobs, by_toolset[step.toolset]) for step in draft.steps]

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Reruns of jobs and runs, and retries of a failed merge (adding a job's result to the inventory).
+"""Reruns of jobs and runs, and retries of a failed merge.
 
 Rerunning a job creates a copy of it; the finished job is never reopened. The copy joins the same run if the
 job's step is still running, and otherwise gets a new run.
@@ -135,8 +135,8 @@ async def rerun_job(
     If the job's step has ended, the copy gets a new run. With `follow`, the new run also repeats the steps
     that depend on that step. `into` reuses the run that this transaction made for another job of the step.
 
-    Set `merge_only` if the copy will not scan, but only add the job's stored result to the inventory. Checks
-    such as rate limits are then skipped.
+    Set `merge_only` if the copy will not scan, but only merge the job's stored result. Checks such as rate
+    limits are then skipped.
 
     Raises:
         NotFound: `job.not_found`.
@@ -322,7 +322,7 @@ WHERE r.id = $1 AND NOT EXISTS (
 
 
 async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> RerunResult:
-    """Retry a failed merge, that is, a failed attempt to add a job's result to the inventory.
+    """Retry a failed merge.
 
     The retry is a new job that reuses the stored result and scans nothing.
 

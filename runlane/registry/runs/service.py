@@ -44,7 +44,7 @@ from runlane.registry.runs.optional_steps import remove_unavailable_steps
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """The database state of a scan run that its workflow needs: the status, steps and job batches."""
+    """The database state of a scan run that its workflow needs: the status, steps and batches."""
 
     run_id: UUID
     workspace_id: UUID
@@ -155,7 +155,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
     call is safe to repeat until `owner` sends its first job.
 
     If the run had another owner, its unclaimed jobs are queued again. The result's `orphans` field lists the
-    previous owner's job batches that are still running.
+    previous owner's batches that are still running.
 
     Raises:
         NotFound: `run.not_found`.
@@ -202,12 +202,12 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Reload a scan run's state for its workflow, which has been signalled that the run changed.
+    """Reload a run's state for its workflow after a nudge.
 
-    This also marks the signal as handled.
+    This also marks the nudge as handled.
 
-    The result's `orphans` field lists the job batches that the workflow should stop waiting for. Each of them
-    has lost its worker or has no unfinished jobs left.
+    The result's `orphans` field lists the batches that the workflow should stop waiting for. Each of them has
+    lost its worker or has no unfinished jobs left.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)

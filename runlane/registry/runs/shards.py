@@ -1,6 +1,6 @@
-"""Database records of shards, the child workflows that send a large step's jobs to workers.
+"""Database records of shards.
 
-Using child workflows keeps the Temporal history of the run's main workflow small.
+Shards keep the Temporal history of the run's main workflow small.
 """
 
 from typing import Final
@@ -22,8 +22,7 @@ _CLOSE: Final = (
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
     """Ensure that the database lists `count` unfinished shards for a large step. Idempotent.
 
-    A shard is a child workflow that sends some of the step's jobs to workers. This function only writes rows;
-    the caller starts the workflows.
+    This function only writes rows; the caller starts the workflows.
 
     Returns the sequence numbers of the unfinished shards, or an empty list if the run has ended.
     """
@@ -45,12 +44,12 @@ async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) 
 
 
 async def close_shard(conn: Connection, workflow_id: str) -> None:
-    """Mark a shard (a child workflow that dispatches part of a step) as ended. Idempotent."""
+    """Mark a shard as ended. Idempotent."""
     await query.execute(conn, _CLOSE.where(run_shards.c.workflow_id == workflow_id))
 
 
 async def close_shards(conn: Connection, run_id: UUID) -> None:
-    """Mark all of a run's child workflows (shards) as ended.
+    """Mark all of a run's shards as ended.
 
     This happens when the run is cancelled or a new workflow takes it over.
     """

@@ -203,10 +203,10 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:
     """Store a new run without starting its steps, and return its id. Raises the same errors as `start_run`.
 
-    If a step names a config profile (a saved set of tool options), those options are copied into the run.
+    If a step names a config profile, those options are copied into the run.
 
-    Set `merge_only` for a run that scans nothing and only adds stored results to the inventory. This skips
-    the copying of profiles, and the checks of secrets, rate limits and the number of unfinished runs.
+    Set `merge_only` for a run that scans nothing and only merges stored results. This skips the copying of
+    profiles, and the checks of secrets, rate limits and the number of unfinished runs.
     """
     if not merge_only:
         await _check_noop_enabled(conn, request.definition)

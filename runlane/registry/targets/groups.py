@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Target groups: named sets of scan targets, for use in runs, schedules and no-scan periods.
+"""Target groups: named sets of scan targets, for use in runs, schedules and blackout windows.
 
 A target is in a group if it was added explicitly. A group can also list tags, and then includes every target
 that has all of those tags.

@@ -167,7 +167,7 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
 
 
 async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
-    """Count the assets (hosts) ever found for a target, including those that later disappeared."""
+    """Count the assets ever found for a target, including those that later disappeared."""
     return await query.count(
         conn, assets, assets.c.workspace_id == workspace_id, containment.of_target(target_id)
     )
@@ -455,8 +455,8 @@ async def lock_idle_target(conn: Connection, workspace_id: UUID, target_id: UUID
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:
     """Run a query with a NOWAIT lock and return its rows, or raise `target.busy` if a row is locked.
 
-    Waiting for the lock could deadlock with the transaction that adds scan results to the inventory. That
-    transaction locks jobs first and targets second.
+    Waiting for the lock could deadlock with the transaction that merges scan results. That transaction locks
+    jobs first and targets second.
     """
     try:
         return await conn.fetch(statement, *args)

@@ -29,7 +29,7 @@ PROGRAMS: Final[Mapping[str, tuple[Program, ...]]] = {
 
 
 def required_programs(toolset: str) -> tuple[Program, ...]:
-    """Return the programs that a worker needs for a group of tools. The built-in scanners need none."""
+    """Return the programs that a worker needs for a toolset. The probes need none."""
     names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in PROGRAMS]
     return tuple(dict.fromkeys(program for name in names for program in PROGRAMS[name]))
 

@@ -1,4 +1,4 @@
-"""The options of the built-in scanners, which are validated when a user saves them or starts a run."""
+"""The options of the probes, which are validated when a user saves them or starts a run."""
 
 from collections.abc import Mapping
 from typing import Annotated, Final

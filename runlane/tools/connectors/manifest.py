@@ -1,4 +1,4 @@
-"""The manifest of a connector (a containerized scan tool): its validation, and how the tool is run."""
+"""The manifest of a connector: its validation, and how the tool is run."""
 
 import json
 import math
@@ -68,7 +68,7 @@ class Output(StrEnum):
 
 
 class Limits(StrictModel):
-    """A containerized tool's limits: resources per container, and total and concurrent jobs per batch."""
+    """A connector's limits: resources per container, and total and concurrent jobs per batch."""
 
     memory_mb: int = Field(default=256, ge=8, le=65_536, description="Memory limit. Swap is disabled.")
     cpus: float = Field(default=1.0, ge=0.05, le=64)
@@ -103,7 +103,7 @@ _Argument = Annotated[str, Field(min_length=1, max_length=1_000), AfterValidator
 
 
 class Manifest(StrictModel):
-    """The manifest of a containerized scan tool: its image, command line, options and limits."""
+    """The manifest of a connector: its image, command line, options and limits."""
 
     # Order matters: a validator finds only the valid fields above its own in `info.data`.
     slug: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="The tool name that steps use.")
@@ -237,7 +237,7 @@ class Connector:
 
 
 def read_manifest(raw: object) -> Manifest:
-    """Validate and parse the manifest of a containerized scan tool.
+    """Validate and parse the manifest of a connector.
 
     Raises:
         Invalid: `connector.invalid`, with one entry in `fields` per error.

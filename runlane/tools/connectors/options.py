@@ -1,4 +1,4 @@
-"""The options of a connector (a containerized scan tool), and the placeholders in its command line.
+"""The options of a connector, and the placeholders in its command line.
 
 A placeholder must be a whole argument, as in `{host}`, or follow an option name, as in `--target={host}`. A
 substituted value must not start with a hyphen, so a target can never be mistaken for an option.

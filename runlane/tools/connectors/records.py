@@ -1,8 +1,8 @@
-"""The JSON Lines output format of connectors (containerized scan tools) that set `output: records`.
+"""The JSON Lines output format of connectors that set `output: records`.
 
 Each line is a scan record (`{"record": {…}}`), the job's outcome (`{"done": {"outcome": …}}`) or a heartbeat
-(`{"tick": 1}`). The built-in scanners use the same format. A line's `job` field is optional here, because a
-container runs only one job. If present, it must identify that job.
+(`{"tick": 1}`). The probes use the same format. A line's `job` field is optional here, because a container
+runs only one job. If present, it must identify that job.
 """
 
 from collections.abc import Mapping, Sequence

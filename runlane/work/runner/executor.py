@@ -83,8 +83,8 @@ class WorkerSlots:
     """The number of work items that a worker can run at once.
 
     `total` is the number of slots, each of which runs one item. `extraction` is how many of them are reserved
-    for items that extract facts from documents, so that other work cannot starve those items. Extraction
-    items may also use the unreserved slots.
+    for the extraction queue, so that other work cannot starve it. Extraction items may also use the
+    unreserved slots.
 
     Raises:
         Invalid: `extraction` is negative or leaves no unreserved slot (`work.slots`).
@@ -108,8 +108,8 @@ class WorkerSlots:
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
         """Build the slot counts of a worker that runs `total` work items at once.
 
-        `extraction` is the number of slots to reserve for extracting facts from documents. It defaults to
-        `EXTRACTION_SLOTS`, reduced if necessary to leave one slot for other work.
+        `extraction` is the number of slots to reserve for that claim lane. It defaults to `EXTRACTION_SLOTS`,
+        reduced if necessary to leave one slot for other work.
         """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 

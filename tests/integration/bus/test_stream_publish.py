@@ -1,4 +1,4 @@
-"""The publisher appends only consecutive sequence numbers."""
+"""The relay appends only consecutive sequence numbers."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
