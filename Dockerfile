@@ -34,12 +34,13 @@ COPY api api
 COPY lanes lanes
 COPY migrations migrations
 COPY runlane runlane
+COPY sdk/LICENSE sdk/README.md sdk/pyproject.toml sdk/
 COPY sdk/runlane_sdk sdk/runlane_sdk
 COPY workflows workflows
 # Becomes the local part of the version: 0.1.0+REVISION.
 ARG REVISION=dev
 RUN sed -i "s/^version = \"[^\"]*/&+$REVISION/" pyproject.toml \
-    && /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \
+    && /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist ./sdk . \
     && pip install --compile --no-deps --no-index --root /staged /dist/*.whl
 
 # Runlane's own code is a separate layer, so that two versions share the rest.

@@ -42,10 +42,10 @@ TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
 E2E_GROUPS = {
     **dict.fromkeys(
-        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade", "test_wheel"),
+        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade"),
         "load",
     ),
-    **dict.fromkeys(("test_cli_local", "test_sdk_example"), "commands"),
+    **dict.fromkeys(("test_cli_local", "test_wheel"), "commands"),
 }
 """The groups of end-to-end modules. The remaining modules mostly wait for timeouts and form a third group.
 

@@ -9,9 +9,16 @@ import gc
 import sys
 from collections.abc import Callable
 from functools import cache
+from importlib.util import find_spec
 from typing import Annotated, Final
 
 import typer
+
+if find_spec("runlane_sdk") is None:  # pyproject.toml explains why installers do not add it.
+    raise SystemExit(
+        "error: The Runlane SDK is not installed.\n"
+        "  try: pip install dist/runlane_sdk-*.whl, or pip install ./sdk in a checkout"
+    )
 
 from runlane.cli.commands import (
     blackouts,

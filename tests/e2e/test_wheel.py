@@ -1,64 +1,175 @@
-"""The built wheel works on its own, outside the source tree."""
+"""The release installs as documented, and the demo and the tutorials run from it, outside the checkout."""
 
 import json
 import os
+import re
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
-from tests.support.servers.sources import WHEELS
+from deploy.dist import UV
+from tests.e2e.commands import find_processes
+from tests.support.paths import ROOT
+from tests.support.servers.sources import stack_environment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 APPLICATION_FILES = ("api/__init__.py", "workflows/__init__.py", "migrations/__init__.py", "json.py")
 BROWSERS = ("chromium", "chromium-headless-shell", "chromium-browser", "google-chrome")
+PROJECT = {
+    "api/__init__.py": "OWNER = 'project'",
+    "workflows/__init__.py": """
+import importlib.util, api, pytest
+from runlane_sdk import task
+
+@task
+async def describe() -> tuple[str, str, bool]:
+    return api.OWNER, pytest.__file__, importlib.util.find_spec("runlane") is None
+""",
+    "later.py": """
+import sys, time
+from runlane_sdk import Client
+from workflows import describe
+
+while "describe" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
+    time.sleep(0.2)
+owner, dependency, lacks_server = describe.enqueue().result(timeout=120)
+print(owner, dependency.startswith(sys.prefix), lacks_server)
+print(next(Client().stream_events("work_item.done", after=0)).data["kind"])
+print(len(list(Client().events(limit=1, type="work_item.done"))), "event")
+""",
+}
+# Notifications are written after the scan's own transaction, so the alert is awaited.
+SAVE_OUTCOME = """
+timeout 120 sh -c 'until runlane alert notification list | grep "Critical: Exposed .env"; do sleep 1; done'
+runlane finding show "$finding" > finding.txt
+runlane finding show "$finding" --json > finding.json
+"""
+ADD_WORKER = """
+.venv/bin/pip install pytest
+runlane worker queue --app workflows &
+timeout 180 .venv/bin/python later.py || true
+kill $! && wait $!
+(cd readme && ../.venv/bin/python -m pytest -q test_tasks.py)
+runlane sign-in > link.txt
+"""
 
 
-def run(*argv: str | Path, cwd: Path, env: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    """Run a command that must succeed."""
-    result = subprocess.run(argv, cwd=cwd, env=env, capture_output=True, text=True)
+def read_steps(page: str) -> list[str]:
+    """Return a shell script for each block of commands, and for each file that the page says to save."""
+    text = (ROOT / "docs" / page).read_text()
+    blocks = re.findall(r'^```(?:sh|\w+ title="(\S+)")\n(.*?)^```$', text, re.DOTALL | re.MULTILINE)
+    return [f"cat > {name} <<'EOF'\n{body}EOF\n" if name else body for name, body in blocks]
+
+
+def write_files(folder: Path, files: dict[str, str]) -> None:
+    for name, source in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(source)
+
+
+def run_shell(script: str, folder: Path, release: Path) -> subprocess.CompletedProcess[str]:
+    """Run a script that must succeed, with the release's environment instead of the checkout's."""
+    env = {
+        name: value
+        for name, value in stack_environment().items()
+        if not name.startswith(("PYTHON", "PYTEST"))
+    }
+    path = [str(release / "runlane-env/bin"), str(Path(sys.executable).parent), env["PATH"]]
+    env |= {"PATH": os.pathsep.join(path), "PIP_COMPILE": "0"}
+    result = subprocess.run(["sh", "-ec", script], cwd=folder, env=env, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     return result
 
 
-@pytest.fixture
-def installed_bin(tmp_path: Path, pytestconfig: pytest.Config) -> Path:
-    """Install the wheel and its locked dependencies in a new environment; return its `bin` directory."""
-    root = pytestconfig.rootpath
-    uv = shutil.which("uv", path=root / ".tools/uv/bin") or shutil.which("uv")
-    assert uv, "uv was not found. Install it with `make setup`."
-    env = {"UV_SYSTEM_CERTS": "true", **os.environ, "UV_PYTHON_DOWNLOADS": "never"}
-    venv = tmp_path / "venv"
-
-    run(uv, "build", "--wheel", "--python", sys.executable, "--out-dir", tmp_path, cwd=root, env=env)
-    (wheel,) = tmp_path.glob("*.whl")
-    run(uv, "venv", "--python", sys.executable, venv, cwd=root, env=env)
-    requirements = ("--constraints", "requirements.lock", f"{wheel}[embedded]")
-    run(uv, "pip", "install", "--python", venv, *requirements, cwd=root, env=env)
-    return venv / "bin"
+def run_tutorial(steps: list[str], folder: Path, release: Path) -> subprocess.CompletedProcess[str]:
+    """Run the steps and check the output that their comments promise. The last step always runs."""
+    shutil.copytree(release / "dist", folder / "dist")
+    script = f"stop() {{\n{steps[-1]}}}\ntrap 'set +e; stop' EXIT\n" + "echo @step\n".join(steps)
+    result = run_shell(script, folder, release)
+    for step, output in zip(steps, result.stdout.split("@step\n"), strict=True):
+        for promised in re.findall(r"# Prints: (.*)", step):
+            assert re.search(rf"(?<!\S){re.escape(promised)}(?!\w)", output), output
+    assert find_processes(folder) == []
+    return result
 
 
-def test_installed_demo_runs_in_another_application_without_a_browser(
-    installed_bin: Path, tmp_path: Path
-) -> None:
-    application = tmp_path / "application"
-    for name in APPLICATION_FILES:
-        path = application / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"raise SystemExit('Imported {name} from the working directory.')")
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the release in `dist`, installed into `runlane-env` with the locked versions."""
+    folder = tmp_path_factory.mktemp("release")
+    env = {"UV_SYSTEM_CERTS": "true", **os.environ}
+    subprocess.run([sys.executable, ROOT / "deploy/dist.py"], cwd=folder, env=env, check=True)
+    # uv has the packages in its cache, whereas pip would take a minute or more.
+    lock = ROOT / "requirements.lock"
+    pip = f'pip() {{ UV_SYSTEM_CERTS=true "{UV}" pip "$@" --constraints "{lock}"; }}\n'
+    run_shell(pip + "".join(read_steps("install.md")), folder, folder)
+    assert (folder / "runlane-env/bin/runlane").exists()
+    return folder
+
+
+def test_wheels_are_complete_and_share_no_file(release: Path) -> None:
+    contents = []
+    for source, pattern in ((ROOT, "runlane-*.whl"), (ROOT / "sdk", "runlane_sdk-*.whl")):
+        with ZipFile(next((release / "dist").glob(pattern))) as wheel:
+            names = set(wheel.namelist())
+        packages = {name.partition("/")[0] for name in names}
+        paths = [path for package in packages for path in (source / package).rglob("*") if path.is_file()]
+        assert {str(path.relative_to(source)) for path in paths if "__pycache__" not in path.parts} <= names
+        assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
+        contents.append(names)
+
+    assert not set.intersection(*contents)
+    documents = {path.stem for path in release.glob("dist/*.md")}
+    assert documents == {"CHANGELOG", "DEPENDENCY-LICENSES", "SECURITY"}
+
+
+def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_path: Path) -> None:
+    write_files(tmp_path, dict.fromkeys(APPLICATION_FILES, "raise SystemExit(f'Imported {__file__}.')"))
     for name in BROWSERS:
-        (installed_bin / name).write_text('#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n')
-        (installed_bin / name).chmod(0o755)
-    env = {"PATH": f"{installed_bin}{os.pathsep}{os.environ['PATH']}", "HOME": str(tmp_path), **WHEELS}
+        write_files(tmp_path, {f"bin/{name}": '#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n'})
+        (tmp_path / "bin" / name).chmod(0o755)
+    env = 'env -i HOME="$PWD" PATH="$PWD/bin:$PATH" RUNLANE_SERVER_SOURCE=wheels'
 
-    demo = run(
-        installed_bin / "runlane", "demo", "--json", "--base", "127.29.0.0/24", cwd=application, env=env
-    )
+    demo = run_shell(f"{env} runlane demo --json --base 127.29.0.0/24", tmp_path, release)
 
     result = json.loads(demo.stdout)
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["screenshots"] == 0
     assert "No usable browser" in demo.stderr
+
+
+def test_scan_tutorial_ends_with_a_resolved_finding(release: Path, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    *steps, stop = (step.replace("8099", port) for step in read_steps("tutorials/first-scan.md"))
+
+    run_tutorial([*steps, SAVE_OUTCOME, stop], tmp_path, release)
+
+    finding = (tmp_path / "finding.txt").read_text()
+    assert json.loads((tmp_path / "finding.json").read_text())["status"] == "resolved"
+    assert "Removing the file" in finding
+    assert "127.0.0.1" in (tmp_path / "report.html").read_text()
+
+
+def test_task_tutorial_runs_in_a_project_with_only_the_sdk(release: Path, tmp_path: Path) -> None:
+    readme = (ROOT / "sdk/README.md").read_text()
+    files = dict(re.findall(r"^```python\n# (\S+)\n(.*?)^```$", readme, re.DOTALL | re.MULTILINE))
+    write_files(tmp_path / "readme", files)
+    write_files(tmp_path, PROJECT)
+    *steps, stop = read_steps("tutorials/first-task.md")
+
+    result = run_tutorial([*steps, ADD_WORKER, stop], tmp_path, release)
+
+    assert "\nproject True True\ncount_words\n1 event\n" in result.stdout, result.stderr
+    assert "FileNotFoundError" in result.stdout
+    assert "1 passed" in result.stdout
+    link = (tmp_path / "link.txt").read_text()
+    assert f"Console       {link.partition('?')[0]}?token=" in result.stderr
+    assert re.search(r"\nStopped .*\bscan\b.*\nNothing was running\.\n$", result.stderr), result.stderr
+    assert len(files["tasks.py"].splitlines()) <= 6
