@@ -130,16 +130,18 @@ WITH looked AS MATERIALIZED (
   JOIN target_groups g ON g.workspace_id = $1 AND g.id::text = CASE r.kind WHEN 'group' THEN r.value END
   JOIN looked l ON g.tags <> '{{}}' AND l.tags @> g.tags OR EXISTS (
     SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = l.target_id)
-), unmatched AS (
+), members AS (
   SELECT project_id, asset_id FROM project_assets
   WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])
-  EXCEPT SELECT project_id, asset_id FROM matched
 ), removed AS (
-  DELETE FROM project_assets m USING unmatched x WHERE m.project_id = x.project_id AND m.asset_id = x.asset_id
+  DELETE FROM project_assets m USING (TABLE members EXCEPT TABLE matched) x
+  WHERE m.project_id = x.project_id AND m.asset_id = x.asset_id
   RETURNING m.project_id, m.asset_id
 ), added AS (
   INSERT INTO project_assets (workspace_id, project_id, asset_id)
-  SELECT $1, project_id, asset_id FROM matched ORDER BY project_id, asset_id
+  SELECT $1, project_id, asset_id FROM (TABLE matched EXCEPT TABLE members ORDER BY 1, 2) x
+  -- The lock skips an asset that was deleted after this statement began.
+  CROSS JOIN LATERAL (SELECT FROM assets WHERE id = x.asset_id FOR KEY SHARE) a
   ON CONFLICT DO NOTHING
   RETURNING project_id, asset_id
 )

@@ -259,6 +259,24 @@ async def test_membership_converges_when_rules_and_assets_change_concurrently(
     assert await list_members(pool, project_id) == set()
 
 
+async def test_asset_deleted_during_evaluation_does_not_keep_out_the_others(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    nothing: frozenset[str] = frozenset()
+    spec = AssetSpec("x.a.test", nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
+    deleted, kept = [await insert_asset(pool, workspace_id, spec) for _ in range(2)]
+    project_id = await add_project(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
+
+    async with pool.acquire() as deleter, pool.acquire() as conn, conn.transaction():
+        async with deleter.transaction():
+            await deleter.execute("DELETE FROM assets WHERE id = $1", deleted)
+            evaluation = asyncio.create_task(membership.evaluate_next_chunk(conn))
+            await until(lambda: pool.fetchval("SELECT pg_blocking_pids($1)", conn.get_server_pid()))
+        await evaluation
+
+    assert await list_members(pool, project_id) == {kept}
+
+
 @pytest.mark.slow
 async def test_each_asset_is_added_once_despite_lane_restarts(
     pool: Pool, workspace_id: UUID, settings: Settings
