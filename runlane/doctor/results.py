@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-CHECK_TIMEOUT_S: Final = 3.0
+CHECK_TIMEOUT_S: Final = 10.0
 
 
 class CheckLevel(StrEnum):

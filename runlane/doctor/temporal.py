@@ -34,7 +34,7 @@ from runlane.registry.lifecycle.states import RunStatus
 from runlane.settings import Settings
 from workflows.sweep_schedules import SweepState, has_failed, read_schedule
 
-CONNECT_TIMEOUT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 10.0
 TEMPORAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_ADDRESS, the other Temporal settings and the server."
 CAPABILITIES: Final[Mapping[str, str]] = {
     "worker_commands": (
