@@ -35,8 +35,8 @@ MAX_REDIRECTS: Final = 5
 
 _MAX_ICON_BYTES: Final = 256 * 1024
 _FALLBACK_PATH: Final = "/robots.txt"
-_API_PATHS: Final = ("/version", "/v2/")
-"""Where etcd and container registries identify themselves."""
+_VERSION_PATHS: Final = ("/version", "/v2/")
+"""Where etcd and container registries identify themselves. Tomcat and Spring do so on their error pages."""
 _NEEDS_TLS: Final = re.compile(rb"sent to HTTPS port|SSL-enabled server port|to an HTTPS server|requires TLS")
 """The errors with which nginx, Apache, Go and Tomcat answer plain HTTP on a TLS port."""
 
@@ -135,7 +135,9 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
         "headers": {name[:200]: value[:4_000] for name, value in list(first.headers.items())[:100]},
         "redirects": [{"url": str(hop.url), "status": hop.status} for hop in hops[:MAX_REDIRECTS]],
         "final_url": str(final.url),
-        "technologies": find_technologies([*same_host, *await _request_api_paths(client, same_origin[-1])]),
+        "technologies": find_technologies(
+            [*same_host, *await _request_version_paths(client, same_origin[-1])]
+        ),
         "names": find_names(chain, domain),
         "body_sha256": None if first.error else hashlib.sha256(first.body).hexdigest(),
         "favicon_sha256": await _hash_icon(client, same_origin[-1]),
@@ -144,11 +146,11 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     }
 
 
-async def _request_api_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:
-    """Request `_API_PATHS` if the root is neither a page nor names its server."""
+async def _request_version_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:
+    """Request `_VERSION_PATHS` if the root does not name its server."""
     responses = []
-    if not (root.is_html or root.inconclusive or "server" in root.headers):
-        for path in _API_PATHS:
+    if not (root.inconclusive or "server" in root.headers):
+        for path in _VERSION_PATHS:
             with suppress(EgressDenied, NoHttpResponse):
                 responses.append(await client.get(replace(root.url, path=path, query="")))
     return responses

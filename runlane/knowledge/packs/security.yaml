@@ -40,7 +40,7 @@ products:
   proftpd: {version_parts: 3}
   python: {aliases: [cpython], scheme: pypi, version_parts: 3}
   redis: {aliases: [redis key-value store], version_parts: 3}
-  tomcat: {aliases: [apache tomcat, "maven/org.apache.tomcat:tomcat"], version_parts: 3}
+  tomcat: {aliases: [apache tomcat, tomcat9, tomcat10, tomcat11, "maven/org.apache.tomcat:tomcat"], version_parts: 3}
   valkey: {version_parts: 3}
   vsftpd: {version_parts: 3}
   werkzeug: {aliases: [pypi/werkzeug, werkzeug httpd], scheme: pypi}

@@ -13,6 +13,8 @@ import pytest
 
 from benchmarks.scan.estate import find_missing_packages
 from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
+from runlane.knowledge.pack import load_pack
+from runlane.knowledge.software import Fingerprint, identify
 from runlane.tools.checks import builtin_checks
 from tests.support.servers import check_servers
 from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
@@ -122,3 +124,9 @@ def test_weak_hosts_of_the_estate_fail_and_their_twins_pass() -> None:
         assert expected <= found(weak)
         assert expected <= set(twin["covered"]) - found(twin)
         assert not found(twin, above_low=True)
+    technologies = {each["name"]: each["version"] for each in results["app"][0]["page"]["technologies"]}
+    [tomcat] = identify(Fingerprint(technologies=technologies), load_pack(), {})
+    installed = subprocess.check_output(
+        ["dpkg-query", "-Wf", "${source:Upstream-Version}", "tomcat10"], text=True
+    )
+    assert (tomcat.product, tomcat.version, tomcat.build.distribution) == ("tomcat", installed, "debian")

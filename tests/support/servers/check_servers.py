@@ -22,7 +22,7 @@ import yaml
 
 from benchmarks.scan.estate import start_estate
 from benchmarks.scan.hosts import CACHE, Host, prepare_namespace
-from runlane.probes import netcheck, portprobe, udpcheck, webcheck
+from runlane.probes import netcheck, portprobe, udpcheck, webcheck, webprobe
 from runlane.probes.job import RunJob
 from tests.support.scanner.probe_servers import run_job
 
@@ -118,6 +118,9 @@ async def scan_estate(hosts: dict[str, Host]) -> dict[str, Any]:
     async def scan_pair(label: str) -> tuple[str, Any]:
         weak, twin = hosts[label], hosts[f"{label}-ok"]
         earlier = await scan(weak, weak.protocols)
+        if label == "app":
+            target = {"host": weak.name, "address": weak.address, "port": 8080}
+            [earlier["page"]], _ = await run_job(webprobe.run_job, target, timeout_s=300)
         return label, [earlier, await scan(twin, twin.protocols, earlier)]
 
     return dict(await asyncio.gather(*(scan_pair(label) for label in hosts if f"{label}-ok" in hosts)))
