@@ -142,7 +142,9 @@ async def test_database_from_before_the_baseline_is_refused(
     monkeypatch.setattr("runlane.cli.startup.CHECK_TIMEOUT_S", 60)
     await execute(unmigrated.owner, f"CREATE TABLE alembic_version AS SELECT '{revision}' AS version_num")
     await execute(unmigrated.owner, "GRANT SELECT ON alembic_version TO runlane_system")
-    settings = Settings(database_url=unmigrated.owner, database_system_url=unmigrated.system)
+    settings = Settings.model_validate(
+        {"database_url": unmigrated.owner, "database_system_url": unmigrated.system}
+    )
     message = f"development build .*{revision}.* Use an empty database"
 
     with pytest.raises(CommandError, match=message):
