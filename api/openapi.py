@@ -9,7 +9,7 @@ from api.problems import MEDIA_TYPE, Responses
 from runlane.workspaces.api_keys import Scope
 
 DESCRIPTION: Final = """\
-A durable job registry, event bridge and work queue on Temporal.
+Runlane scans your attack surface, follows each finding to its fix and runs your background tasks.
 
 Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others
 act on the key's workspace. Errors are RFC 9457 problem documents with a stable `code`.

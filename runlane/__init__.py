@@ -1,1 +1,1 @@
-"""Runlane: a durable job registry, event bridge and work queue on Temporal."""
+"""Runlane scans your attack surface, follows each finding to its fix and runs your background tasks."""

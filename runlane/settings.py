@@ -7,7 +7,7 @@ Each process calls `Settings.load()` once at startup. With `RUNLANE_SECRETS_DIR=
 import os
 import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Self
@@ -783,8 +783,25 @@ def _equals_number(text: str, number: float) -> bool:
 def example_environment() -> str:
     """Render `.env.example` from the field descriptions and defaults."""
     lines = ["# Generated from runlane/settings.py by `runlane admin docs`. Do not edit.", ""]
-    for name, field in Settings.model_fields.items():
-        default = field.default
-        shown = "" if default is None or isinstance(default, SecretStr) else default
-        lines += [f"# {field.description}", f"#{variable(name)}={shown}", ""]
+    for name, default, description in _describe_settings():
+        lines += [f"# {description}", f"#{name}={default}", ""]
     return "\n".join(lines)
+
+
+def render_settings() -> str:
+    """Render the settings reference as Markdown."""
+    parts = [
+        "<!-- Generated from runlane/settings.py by `runlane admin docs`. Do not edit. -->\n# Settings",
+        "Each setting is an environment variable. The deployment guide explains how to\n"
+        "[change them](../operations/deployment.md#changing-settings), and lists\n"
+        "[a few other variables](../operations/deployment.md#settings).",
+    ]
+    for name, default, description in sorted(_describe_settings()):
+        parts += [f"## `{name}`", f"{description} Default: `{default}`." if default else description]
+    return "\n\n".join(parts) + "\n"
+
+
+def _describe_settings() -> Iterator[tuple[str, str, str]]:
+    for name, field in Settings.model_fields.items():
+        is_hidden = field.default is None or isinstance(field.default, SecretStr)
+        yield variable(name), "" if is_hidden else str(field.default), field.description or ""

@@ -73,7 +73,6 @@ GC_THRESHOLD: Final = 50_000
 app = typer.Typer(
     name="runlane",
     cls=RootGroup,
-    help="Scan your attack surface, triage findings and run background tasks.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -179,7 +178,7 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Scan your attack surface, triage findings and run background tasks."""
+    """Runlane scans your attack surface, follows each finding to its fix and runs your background tasks."""
 
 
 @cache

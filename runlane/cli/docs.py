@@ -5,10 +5,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from api.app import create_app
+from runlane.cli.command_docs import render_commands
 from runlane.cli.state_docs import render_states
 from runlane.events.docs import render_events
 from runlane.events.schemas import asyncapi_document, event_schemas
-from runlane.settings import Settings, example_environment
+from runlane.settings import Settings, example_environment, render_settings
 from runlane.tools.checks.docs import render_checks
 from runlane.tools.connectors.manifest import manifest_schema
 from runlane.work.docs import render_event_classes, render_kinds
@@ -19,6 +20,8 @@ def generated_documents() -> Mapping[Path, str]:
     return {
         Path("docs/generated/openapi.json"): openapi_document(),
         Path("docs/generated/connector.schema.json"): manifest_schema(),
+        Path("docs/generated/cli.md"): render_commands(),
+        Path("docs/generated/settings.md"): render_settings(),
         Path("docs/generated/checks.md"): render_checks(),
         Path("docs/generated/events.md"): render_events(),
         Path("docs/generated/events.schema.json"): event_schemas(),

@@ -151,7 +151,7 @@ class RootGroup(TyperGroup):
     def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
         """Add the usage examples to all help pages, then parse the arguments."""
         # The examples must be added first, because parsing is what prints --help.
-        _complete_help(self, "")
+        complete_help(self, "")
         args = normalize(self, args)
         if not ctx.resilient_parsing and (message := suggest(self, args)):
             ctx.fail(message)
@@ -167,7 +167,8 @@ class RootGroup(TyperGroup):
                 )
 
 
-def _complete_help(command: "Command", prefix: str) -> None:
+def complete_help(command: "Command", prefix: str) -> None:
+    """Add summaries, examples and shell completion to the command at `prefix` and its subcommands."""
     add_completion(command)
     # An explicit summary is wrapped in command lists instead of being truncated.
     command.short_help = command.get_short_help_str(_MAX_SUMMARY_LENGTH)
@@ -176,4 +177,4 @@ def _complete_help(command: "Command", prefix: str) -> None:
         command.epilog = "\n".join(["\b", "Examples:", *examples[:MAX_EXAMPLES]])
     if isinstance(command, TyperGroup):
         for name, subcommand in command.commands.items():
-            _complete_help(subcommand, f"{prefix}{name} ")
+            complete_help(subcommand, f"{prefix}{name} ")

@@ -72,7 +72,7 @@ def invocations(page: Path, program: str) -> Iterator[list[str]]:
 @each_page
 def test_relative_links_resolve(page: Path) -> None:
     for target, anchor in relative_links(page):
-        assert target.exists()
+        assert target.is_file()
         assert not anchor or anchor in anchors(target)
 
 
