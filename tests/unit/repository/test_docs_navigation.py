@@ -1,0 +1,30 @@
+"""Check the site's menu, and the sentence that describes the product."""
+
+import re
+import tomllib
+
+from typer.testing import CliRunner
+
+import runlane
+from api.openapi import DESCRIPTION
+from runlane.cli import app
+from tests.support.paths import ROOT
+
+DOCS = ROOT / "docs"
+SITE = tomllib.loads((DOCS / "zensical.toml").read_text())["project"]
+
+
+def test_menu_lists_every_page_except_decision_records() -> None:
+    listed = re.findall(r"[\w/-]+\.md", str(SITE["nav"]))
+    pages = {*DOCS.rglob("*.md")} - {*DOCS.glob("adr/[0-9]*")}
+
+    assert {DOCS / path for path in listed if not path.startswith("repository/")} == pages
+
+
+def test_one_sentence_describes_the_product_everywhere() -> None:
+    sentence = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["description"]
+    texts = [(folder / "README.md").read_text() for folder in (ROOT, DOCS)]
+    texts.append(CliRunner().invoke(app, ["--help"]).output)
+
+    assert {" ".join(text.split("\n\n")[1].split()) for text in texts} == {sentence}
+    assert {SITE["site_description"], runlane.__doc__, DESCRIPTION.splitlines()[0]} == {sentence}
