@@ -12,8 +12,10 @@ require_docker
 
 # Runlane would refuse this database too, but only after it has replaced the current one.
 image=$(sed -n 's/^ *image: \(postgres:\)/\1/p' docker-compose.yml | head -n 1)
-if revision=$(docker run --rm --interactive --network none --entrypoint sh "$image" \
-    -c 'pg_restore --data-only --table alembic_version --file -; cat >/dev/null' <"$folder/runlane.dump" | grep -E '^[01][0-9]{3}_'); then
+table=$(docker run --rm --interactive --network none --entrypoint sh "$image" \
+    -c 'pg_restore --data-only --table alembic_version --file - && cat >/dev/null' <"$folder/runlane.dump") ||
+    fail "Cannot read $folder/runlane.dump with the image $image. Nothing was changed. Remove the cause above and run this again."
+if revision=$(grep -E '^[01][0-9]{3}_' <<<"$table"); then
     fail "$folder is from a development build before Runlane 0.1.0 (revision $revision). Nothing was changed. Restore it with the build that made it."
 fi
 

@@ -91,10 +91,14 @@ def test_damaged_backup_is_not_restored(clone: Path) -> None:
     assert "not a complete, intact backup" in run(clone, "deploy/restore.sh", ".", "--replace")
 
 
-def test_restore_saves_the_files_that_it_overwrites(clone: Path) -> None:
+def prepare_restore(clone: Path, pg_restore: str, container: str = 'shift 8; sh "$@"') -> Path:
+    """Back up a task, change it and return its path. The arguments are the scripts of two stand-ins."""
     (clone / "docker").unlink()
-    (clone / "docker").write_text('#!/bin/sh\n[ "$1" = compose ] || [ "$1" = ps ]\n')
-    (clone / "docker").chmod(0o755)
+    docker = f"case $1 in compose | ps) ;; run) {container} ;; *) false ;; esac"
+    for name, script in {"docker": docker, "pg_restore": pg_restore}.items():
+        (clone / name).write_text(f"#!/bin/sh\n{script}\n")
+        (clone / name).chmod(0o755)
+    (clone / "runlane.dump").touch()
     task = clone / "deploy/tasks/billing.py"
     task.parent.mkdir()
     task.write_text("old")
@@ -102,6 +106,26 @@ def test_restore_saves_the_files_that_it_overwrites(clone: Path) -> None:
     run(clone, "tar", "-czf", "config.tar.gz", ".env", "deploy/tasks")
     (clone / "SHA256SUMS").write_text(run(clone, "sha256sum", "config.tar.gz"))
     task.write_text("new")
+    return task
+
+
+@pytest.mark.parametrize(
+    ("scripts", "message"),
+    [
+        (["echo 1410_feeds"], "(revision 1410_feeds)"),
+        (["exit 1"], "Cannot read"),
+        (["echo baseline", "exit 125"], "Cannot read"),
+    ],
+)
+def test_old_or_unreadable_backup_changes_nothing(clone: Path, scripts: list[str], message: str) -> None:
+    task = prepare_restore(clone, *scripts)
+
+    assert message in run(clone, "deploy/restore.sh", ".", "--replace")
+    assert task.read_text() == "new"
+
+
+def test_restore_saves_the_files_that_it_overwrites(clone: Path) -> None:
+    task = prepare_restore(clone, "echo baseline")
 
     run(clone, "deploy/restore.sh", ".", "--replace")
 
