@@ -1,9 +1,10 @@
 """The definitions of kinds of work item: each kind's payload type, queue, priority and limits."""
 
 import json
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import timedelta
 from enum import StrEnum
 from functools import cache
@@ -164,14 +165,37 @@ class WorkKind(Generic[PayloadT_co]):
         """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`.
 
         Nested models also reject unknown fields, which an older version of a task would otherwise drop.
+        The exceptions are models that set `extra` themselves, and events, to which the server may add fields.
         """
         is_open = bool(self.on) or _accepts_extra(self.payload)
         try:
+            if is_open:  # pydantic cannot override `extra` for only some models.
+                self._reject_dropped_fields(self.payload.model_validate_json(text, extra="allow"))
             return self.payload.model_validate_json(text, extra=None if is_open else "forbid")
         except ValidationError as error:
             raise InvalidInput.from_validation(
                 error, f"Invalid payload for {self.name}.", "work.payload"
             ) from None
+
+    def _reject_dropped_fields(self, payload: Payload) -> None:
+        events = [name for name, each in self.payload.model_fields.items() if self.on and each.is_required()]
+        pending, seen = [value for name, value in payload if name not in events], set[int]()
+        while pending:
+            if id(value := pending.pop()) in seen:  # A validator can link a model to its parent.
+                continue
+            seen.add(id(value))
+            if isinstance(value, BaseModel):
+                extra = value.model_extra or {}
+                if extra and not value.model_config.get("extra"):
+                    problem = f"{type(value).__name__} has no field {min(extra)!r:.80}."
+                    raise InvalidInput(f"Invalid payload for {self.name}. {problem}", code="work.payload")
+                pending += [*vars(value).values(), *extra.values()]
+            elif is_dataclass(value):
+                pending += [getattr(value, each.name, None) for each in fields(value)]
+            elif isinstance(value, Mapping):
+                pending += value.values()
+            elif isinstance(value, list | tuple | set | frozenset | deque):
+                pending += value
 
     def dump(self, payload: Payload) -> dict[str, Any]:
         """Convert a work item's payload to JSON values, leaving out fields that were left at their default.

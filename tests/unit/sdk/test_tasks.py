@@ -1,6 +1,7 @@
 """The decorators, handler discovery and the pytest helper."""
 
 import asyncio
+import json
 import re
 import subprocess
 import sys
@@ -113,6 +114,33 @@ def test_variadic_arguments_keep_their_types(runlane_queue: InlineQueue) -> None
     assert send.enqueue(7, date.min, json=date.max).result() == [7, 1, 9999]
     assert send.enqueue(7).result() == [7]
     assert runlane_queue.attempts[0].payload == {"first": 7, "days": ["0001-01-01"], "json": "9999-12-31"}
+
+
+class Note(BaseModel, extra="ignore"):
+    orders: dict[str, list[Order]] = {}
+
+
+def test_open_payload_rejects_a_field_that_a_nested_model_would_drop() -> None:
+    @task
+    def variadic(**orders: Order) -> None: ...
+    @task
+    def lenient(note: Note) -> None: ...
+    @task(on="job.failed")
+    def subscriber(event: Order, order: Order | None = None) -> None: ...
+
+    order = {"day": "2026-01-01"}
+    cases = [
+        (variadic.kind, {"first": order}),
+        (lenient.kind, {"note": {"unknown": 1, "orders": {"a": [order]}}}),
+        (subscriber.kind, {"event": {**order, "unknown": 1}, "order": order}),
+    ]
+    for kind, payload in cases:
+        assert "unknown" not in kind.parse(json.dumps(payload)).model_dump_json()
+
+    order["coupon"] = "new"
+    for kind, payload in cases:
+        with pytest.raises(InvalidInput, match="Order has no field 'coupon'"):
+            kind.parse(json.dumps(payload))
 
 
 def test_prepared_call_has_a_copy_of_its_arguments(runlane_queue: InlineQueue) -> None:
