@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final, Literal
 
 from runlane.events import EVENT_POLICY, Severity, find_leaf
 from runlane.events.digests import get_severity
@@ -59,6 +59,8 @@ TICKET_KINDS: Final = frozenset({IntegrationKind.GITHUB, IntegrationKind.JIRA, I
 CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind.WEBHOOK}
 """Chats and email. Only these receive a burst of events as a digest."""
 
+TRIAGED: Final = "vulnerability.status.updated"
+_CLOSED_STATUSES: Final = ("resolved", "accepted", "false_positive")
 _FINDING_PREFIX: Final = "vulnerability."
 
 
@@ -82,7 +84,7 @@ class PresetFilter:
 
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
-    closing = ["vulnerability.resolved"] if kind in TICKET_KINDS else []
+    closing = ["vulnerability.resolved", TRIAGED] if kind in TICKET_KINDS else []
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
     presets = {
@@ -179,6 +181,15 @@ def matches_filter(entry: str, event_type: str) -> bool:
 
 def supports_event(kind: IntegrationKind, event_type: str) -> bool:
     return kind not in TICKET_KINDS or event_type.startswith(_FINDING_PREFIX)
+
+
+def get_triage_effect(event_type: str, body: Mapping[str, Any]) -> Literal["close", "reopen"] | None:
+    """Return what a user's change of a finding's status does to its ticket, given the delivery's body."""
+    if event_type != TRIAGED:
+        return None
+    if body["payload"]["after"] in _CLOSED_STATUSES:
+        return "close"
+    return "reopen" if body["payload"]["before"] in _CLOSED_STATUSES else None
 
 
 def classify_status(status: int) -> DeliveryOutcome:

@@ -30,12 +30,14 @@ from runlane.integrations.model import (
     DISABLE_AFTER,
     MAX_LOSSES,
     TEST_EVENT,
+    TRIAGED,
     DeliveryOutcome,
     DeliveryState,
     IntegrationKind,
     RetryState,
     breaker_delay,
     clamp_retry_after,
+    get_triage_effect,
     next_retry_delay,
     should_disable,
 )
@@ -55,6 +57,7 @@ _TICKET_CHANGES: Final = {
     EVENT_CATALOG.vulnerability.detected.name: None,
     EVENT_CATALOG.vulnerability.reopened.name: EVENT_CATALOG.integration.ticket.updated,
     EVENT_CATALOG.vulnerability.resolved.name: EVENT_CATALOG.integration.ticket.closed,
+    TRIAGED: EVENT_CATALOG.integration.ticket.updated,
 }
 """The event types that trackers synchronize, and their effect on an existing ticket."""
 
@@ -368,6 +371,8 @@ def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAtt
         if attempt.is_new_ticket
         else _TICKET_CHANGES.get(delivery.type)
     )
+    if get_triage_effect(delivery.type, delivery.body) == "close":
+        change = EVENT_CATALOG.integration.ticket.closed
     if change and not delivery.has_ticket:
         kind, _, subject_id = delivery.subject.partition("/")
         finding_id = UUID(subject_id) if kind == "vulnerability" else None

@@ -1,6 +1,7 @@
 """Creation of an issue tracker ticket for each security finding.
 
-The ticket is closed when the finding is resolved, and reopened if the finding reappears.
+The ticket is closed when the finding is resolved, and reopened if the finding reappears. A user's change
+of its status does the same, with a comment.
 
 Each ticket carries a marker derived from the finding's id. Every delivery attempt first searches for that
 marker, so a retry after a lost response does not create a duplicate ticket.
@@ -16,7 +17,7 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
-from runlane.integrations.model import TEST_EVENT
+from runlane.integrations.model import TEST_EVENT, TRIAGED, get_triage_effect
 from runlane.integrations.transports.config import BaseTransport, ConfigT, SecretsT
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.formatting import LINK_TEXT, defuse, format_code_span
@@ -99,10 +100,10 @@ class Tracker(Protocol):
         """Create the finding's ticket."""
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Return whether an earlier delivery attempt added the comment that the finding reappeared."""
+        """Return whether an earlier delivery attempt added the comment about this event."""
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """Add a comment that the finding has reappeared."""
+        """Add a comment that the finding has reappeared or was triaged."""
 
     async def reopen(self, ticket: Ticket) -> None:
         """Reopen a closed ticket."""
@@ -185,13 +186,13 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
         A retry completes the steps that an earlier attempt left undone. A test message only searches for a
         ticket, which verifies the tracker's URL, credentials and project.
         """
-        if message.type not in {DETECTED, REOPENED, RESOLVED, TEST_EVENT}:
+        if message.type not in {DETECTED, REOPENED, RESOLVED, TRIAGED, TEST_EVENT}:
             return SendResult(_OK, excerpt="This event type does not affect tickets.")
         finding = _build_content(message)
         config, secrets = self.parse_settings(endpoint)
         async with attempt_timeout():
             try:
-                ticket = await _sync_ticket(self._tracker(client, at, config, secrets), message.type, finding)
+                ticket = await _sync_ticket(self._tracker(client, at, config, secrets), message, finding)
             except TrackerError as error:
                 return error.result
         return (
@@ -214,17 +215,17 @@ def _build_content(message: OutboundMessage) -> TicketContent:
     )
 
 
-async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent) -> Ticket | None:
+async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: TicketContent) -> Ticket | None:
     """Create, close or reopen the finding's ticket, and return it if there is one."""
     ticket = await tracker.find(finding)
-    if event_type == RESOLVED and ticket is not None and ticket.is_open:
+    if ticket is None:
+        return await tracker.open(finding) if message.type in {DETECTED, REOPENED} else None
+    # Comment first: an attempt that stops between the two steps is then retried as a whole.
+    if message.type in {REOPENED, TRIAGED} and not await tracker.has_comment(ticket, finding):
+        await tracker.comment(ticket, finding)
+    effect = get_triage_effect(message.type, message.body)
+    if ticket.is_open and (message.type == RESOLVED or effect == "close"):
         await tracker.close(ticket)
-    if event_type in {DETECTED, REOPENED} and ticket is None:
-        return await tracker.open(finding)
-    if event_type == REOPENED and ticket is not None:
-        # Comment first: an attempt that stops between the two steps is then retried as a whole.
-        if not await tracker.has_comment(ticket, finding):
-            await tracker.comment(ticket, finding)
-        if not ticket.is_open:
-            await tracker.reopen(ticket)
+    if not ticket.is_open and (message.type == REOPENED or effect == "reopen"):
+        await tracker.reopen(ticket)
     return ticket

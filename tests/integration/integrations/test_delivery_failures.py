@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.inventory import VulnerabilityChanged
+from runlane.events.payloads.inventory import VulnerabilityChanged, VulnerabilityStatusUpdated
 from runlane.integrations.model import MAX_BREAKER_DELAY, MAX_LOSSES, RETRY_DELAYS, IntegrationKind
 from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.settings import Settings
@@ -360,24 +360,34 @@ async def test_closing_or_reopening_a_ticket_does_not_emit_ticket_created(
     tracker = FakeJira()
     event = detected(delivery_harness.workspace_id)
     back, gone = (_follow_up(event, name) for name in ("reopened", "resolved"))
+    status = {key: gone.data[key] for key in ("vulnerability_id", "asset_id", "check_id", "severity")}
+    dismissed = envelope(
+        EVENT_CATALOG.vulnerability.status.updated,
+        VulnerabilityStatusUpdated.model_validate(
+            status | {"before": "open", "after": "false_positive", "reason": None}
+        ),
+        workspace_id=event.workspace_id,
+        subject=event.subject,
+        ordinal="dismissed",
+    )
     async with receiver(tracker.respond) as server:
         config = {"url": server.url, "email": "me@acme.test", "project": "SEC"}
         hook = await delivery_harness.add_integration(
             IntegrationKind.JIRA, config, {"token": "token-of-jira"}
         )
         tracker.lost_after = "create"
-        for item in (event, gone, back):
+        for item in (event, gone, back, dismissed):
             await delivery_harness.enqueue(item)
             await delivery_harness.deliver(hook)
             await delivery_harness.make_due(hook)
             await delivery_harness.deliver(hook)
 
-    assert tracker.changes == ["create", "closed", "comment", "open"]
-    assert [state.partition("/")[0] for state in await delivery_harness.states(hook)] == ["delivered"] * 3
+    assert tracker.changes == ["create", "closed", "comment", "open", "comment", "closed"]
+    assert [state.partition("/")[0] for state in await delivery_harness.states(hook)] == ["delivered"] * 4
     assert await delivery_harness.list_events("integration.ticket.") == [
-        f"integration.ticket.{change}" for change in ("created", "closed", "updated")
+        f"integration.ticket.{change}" for change in ("created", "closed", "updated", "closed")
     ]
-    assert await delivery_harness.list_events("integration.sync.") == ["integration.sync.completed"] * 3
+    assert await delivery_harness.list_events("integration.sync.") == ["integration.sync.completed"] * 4
     assert await delivery_harness.list_events("notification.") == []
     payload = await pool.fetchval("SELECT data FROM outbox WHERE type = 'integration.ticket.created'")
     assert payload["reference"] == f"{server.url}/browse/SEC-1"

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any
 from uuid import NAMESPACE_URL, UUID, uuid5
 
@@ -12,7 +13,7 @@ import pytest
 from httpx2 import AsyncClient
 
 from runlane.core.errors import Invalid
-from runlane.integrations.model import TEST_EVENT, IntegrationKind
+from runlane.integrations.model import TEST_EVENT, TRIAGED, IntegrationKind
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.tickets import DETECTED, REOPENED, RESOLVED
@@ -33,13 +34,13 @@ HOSTILE = "https://a.test/`````@admin](x) <img src=x> #1 [~admin] h1. {code}"
 PAYLOAD = {"vulnerability_id": str(FINDING), "check_id": "tls.expired", "severity": "high", "url": HOSTILE}
 
 
-def message(event_type: str, number: int = 0, finding: UUID = FINDING) -> OutboundMessage:
+def message(event_type: str, number: int = 0, finding: UUID = FINDING, **payload: str) -> OutboundMessage:
     body = {
         "occurredAt": "2026-12-01T08:00:00.000000Z",
         "outcome": "success",
         "resourceType": "vulnerability",
         "resourceId": str(finding),
-        "payload": PAYLOAD,
+        "payload": PAYLOAD | payload,
     }
     text = Message("High: Expired by @admin", facts=(("URL", HOSTILE),), url="https://runlane.test/f")
     return OutboundMessage(uuid5(NAMESPACE_URL, f"{event_type}/{number}"), event_type, body, text=text)
@@ -57,9 +58,11 @@ class TrackerHarness:
         config["url" if self.kind is IntegrationKind.JIRA else "api_url"] = self.url
         return Endpoint(self.kind, config, {"token": f"token-of-{self.kind}"})
 
-    async def send(self, event_type: str, number: int = 0) -> SendResult:
+    async def send(self, event_type: str, number: int = 0, **payload: str) -> SendResult:
         transport = build_transports(LOOPBACK)[self.kind]
-        return await transport.send(self.client, self.endpoint(), message(event_type, number), AT)
+        return await transport.send(
+            self.client, self.endpoint(), message(event_type, number, FINDING, **payload), AT
+        )
 
 
 @asynccontextmanager
@@ -137,6 +140,19 @@ async def test_test_delivery_and_unrelated_events_change_nothing(kind: Integrati
         assert (await harness.send(TEST_EVENT)).status == 200
         assert (await harness.send("vulnerability.bulk_updated")).status == 200
         assert not harness.tracker.changes
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_triage_updates_a_ticket_once_but_creates_none(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        await harness.send(TRIAGED, before="accepted", after="open")
+        assert not harness.tracker.changes
+        await harness.send(DETECTED)
+        for number, (before, after) in enumerate(pairwise(["open", "confirmed", "accepted", "open"])):
+            for _ in range(2):
+                await harness.send(TRIAGED, number, before=before, after=after)
+
+        assert harness.tracker.changes == ["create", "comment", "comment", "closed", "comment", "open"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
