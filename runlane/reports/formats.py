@@ -86,6 +86,8 @@ def _render_html(report: "Report") -> bytes:
 def _load_template() -> "Template":
     import jinja2
 
+    from runlane.tools.products import merge_labels, omit_binary
+
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("runlane.reports", "."),
         autoescape=True,
@@ -94,4 +96,5 @@ def _load_template() -> "Template":
         trim_blocks=True,
         lstrip_blocks=True,
     )
+    environment.filters.update(merge_labels=merge_labels, omit_binary=omit_binary)
     return environment.get_template("report.html")

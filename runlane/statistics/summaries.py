@@ -18,7 +18,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
-from runlane.registry.inventory.triage import IS_OPEN
+from runlane.registry.inventory.counts import IS_COUNTED
 from runlane.registry.targets.overlaps import request_recount
 from runlane.statistics.model import AffectedResources
 from runlane.tools.records import RecordSeverity
@@ -114,7 +114,7 @@ FROM taken q CROSS JOIN LATERAL (
 _NEEDS_RECOUNT: Final = """excluded.invalidations > 0
   AND s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0"""
 
-# The latest values win, so run order does not matter. A rescan or retest is never the last run.
+# The latest values win, so run order does not matter. An import, rescan or retest is never the last run.
 _RECORD_RUNS: Final = f"""
 INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
   invalidations)
@@ -123,7 +123,8 @@ SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.
        max((r.closed_at IS NOT NULL)::int) OVER (PARTITION BY e.workspace_id, e.target_id)
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, target_id)
 JOIN job_histories r ON r.workspace_id = e.workspace_id AND r.id = e.run_id
-LEFT JOIN LATERAL (SELECT r.id, r.status, r.created_at, r.closed_at) h ON r.rescan_of IS NULL
+LEFT JOIN LATERAL (SELECT r.id, r.status, r.created_at, r.closed_at) h
+  ON r.rescan_of IS NULL AND r.kind <> 'import'
 ORDER BY e.workspace_id, e.target_id, h.created_at DESC NULLS LAST, h.id DESC
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   last_run_id = CASE WHEN (excluded.last_run_at, excluded.last_run_id) < (s.last_run_at, s.last_run_id)
@@ -201,7 +202,7 @@ WITH counted AS MATERIALIZED (
            count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
     FROM {contained_sql("t")} a
     JOIN vulnerabilities v ON v.workspace_id = a.workspace_id AND v.asset_id = a.id
-    WHERE v.{IS_OPEN}
+    WHERE {IS_COUNTED}
   ) AS open
 ), held AS MATERIALIZED (
   SELECT s.workspace_id, s.target_id, s.invalidations = c.invalidations AS is_current
@@ -238,6 +239,7 @@ SELECT DISTINCT ON (t.workspace_id, t.id) t.workspace_id, t.id, h.id, h.created_
 FROM targets t
 LEFT JOIN run_targets r ON r.workspace_id = t.workspace_id AND r.target_id = t.id
 LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id AND h.rescan_of IS NULL
+  AND h.kind <> 'import'
 WHERE t.deleted_at IS NULL
 ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET

@@ -1,6 +1,7 @@
 """The names of protocols and products, which every tool's records are converted to."""
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 NON_WEB_SERVICES: Final = frozenset(
@@ -196,3 +197,15 @@ def normalize_software(name: str, version: str | None, server: str | None = None
     if name == "Flask" and f"Werkzeug/{version}" in (server or ""):  # httpx infers Flask from this header.
         return "Werkzeug", version
     return name, version
+
+
+def merge_labels(labels: Iterable[str | None]) -> list[str]:
+    """Return the distinct software labels. `nginx 1.22.1` replaces `nginx`."""
+    unique = {label.lower(): label for label in labels if label}
+    versioned = {key[: match.start()] for key in unique for match in re.finditer(r" \d", key)}
+    return [label for key, label in unique.items() if key not in versioned]
+
+
+def omit_binary(banner: str | None) -> str | None:
+    """Return a banner unless it is binary, like MySQL's, whether raw or with nmap's escapes."""
+    return None if re.search(r"[\x00-\x08\ufffd]|\\x(?:0[0-8]|FF)", banner or "") else banner

@@ -43,6 +43,7 @@ from runlane.registry.inventory import counts, queries
 from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.registry.targets.overlaps import list_asset_targets
 from runlane.tools.hosts import format_endpoint
+from runlane.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
 _SEARCH_FIELDS: Final = ("search", "port", "product", "technology")
@@ -126,7 +127,7 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
     )
 
     def describe_response(service: Service) -> Lines:
-        banner = None if service.product else service.banner
+        banner = None if service.product else omit_binary(service.banner)
         protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
         return Lines(_SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or banner))))
 
@@ -144,10 +145,8 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
 def _link_software(service: Service) -> Chips:
     # The technologies already include those of the `Server` header.
     product = _product(service) if service.product or not service.technologies else None
-    names = {name.lower(): name for name in (product, *service.technologies) if name}
-    return Chips(
-        [Link(name, with_query("/inventory/services", search=name[:200])) for name in names.values()]
-    )
+    names = merge_labels([product, *service.technologies])
+    return Chips([Link(name, with_query("/inventory/services", search=name[:200])) for name in names])
 
 
 async def _list_view(

@@ -104,7 +104,7 @@ async def _load_worst_hosts(context: Context) -> Table:
         hosts,
         columns,
         title="Worst hosts",
-        empty="No open findings are known.",
+        empty="No open findings are known. Possible exposures are not counted.",
         more=Link("All hosts", "/inventory"),
     )
 

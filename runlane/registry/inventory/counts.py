@@ -15,6 +15,9 @@ from runlane.tools.records import RecordSeverity
 MAX_COUNTED: Final = 1_000
 """The number of findings after which a count stops, so that its cost does not grow with the inventory."""
 
+IS_COUNTED: Final = f"v.{IS_OPEN} AND v.verdict IS DISTINCT FROM 'possible'"
+"""The SQL condition for the findings `v` in severity totals. A patched host can have `possible` exposures."""
+
 Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""
 
@@ -28,8 +31,8 @@ class HostName:
 _OPEN: Final = f"""
 SELECT key, v.effective_severity, count(*)
 FROM unnest($2::uuid[]) AS a (id),
-     LATERAL (SELECT service_id, effective_severity FROM vulnerabilities
-              WHERE workspace_id = $1 AND asset_id = a.id AND {IS_OPEN} OFFSET 0) v,
+     LATERAL (SELECT service_id, effective_severity FROM vulnerabilities v
+              WHERE workspace_id = $1 AND asset_id = a.id AND {IS_COUNTED} OFFSET 0) v,
      unnest(ARRAY[a.id, nullif(v.service_id, a.id)]) AS key
 WHERE key IS NOT NULL GROUP BY 1, 2
 """
@@ -50,11 +53,12 @@ WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 
 
 _WORST: Final = f"""
 SELECT id, value FROM (
-  SELECT a.id, a.value, v.severity_rank FROM vulnerabilities v
+  SELECT a.id, a.value, v.severity_rank, {IS_COUNTED} AS is_counted FROM vulnerabilities v
   JOIN assets a ON a.workspace_id = $1 AND a.id = v.asset_id
   WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
     SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL)
   ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst
+WHERE is_counted
 GROUP BY id, value ORDER BY array_agg(severity_rank ORDER BY severity_rank DESC) DESC, value LIMIT $2
 """
 

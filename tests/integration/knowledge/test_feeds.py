@@ -11,11 +11,13 @@ import pytest
 
 from runlane.bus.audit import AuditContext
 from runlane.cli.feed_sync import choose_sources
+from runlane.db.connection import Pool
 from runlane.knowledge import coverage
 from runlane.knowledge.feeds import files, loader, service
 from runlane.knowledge.feeds.model import Batch
 from runlane.maintenance.model import SweepPart
-from runlane.registry.inventory import triage
+from runlane.registry.inventory import counts, triage
+from runlane.statistics import summaries
 from runlane.work.functions import CallContext
 from runlane_sdk import TransientError
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver, reply
@@ -253,6 +255,24 @@ async def test_only_a_known_vulnerable_revision_alerts(pipeline: Pipeline) -> No
         await pipeline.rescan(f"banner = 'SSH-2.0-OpenSSH_9.2p1 Debian-2+deb12u{update}'")
     assert await pipeline.rows("verdict, status", "vulnerabilities") == [("fixed", "resolved")]
     assert await pipeline.alerts() == [("detected", CVE), ("resolved", CVE)]
+
+
+async def test_severity_totals_omit_possible_exposures(pipeline: Pipeline, pool: Pool) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add_service("b.test", "nginx/1.24.0 (Ubuntu)")
+    await load(pipeline, nvd=nvd(NGINX))
+
+    async with pool.acquire() as conn:
+        hosts = {row[0]: row[1] for row in await conn.fetch("SELECT verdict, asset_id FROM vulnerabilities")}
+        totals = await counts.count_open(conn, pipeline.workspace_id, list(hosts.values()))
+        worst = await counts.list_worst_hosts(conn, pipeline.workspace_id, 5)
+        await summaries.refresh_stale(conn, await summaries.rebuild_all(conn))
+        summary = await summaries.get_workspace_summary(conn, pipeline.workspace_id)
+
+    assert totals[hosts["possible"]] == {}
+    assert [host.value for host in worst] == ["a.test"]
+    [(severity, count)] = totals[hosts["affected"]].items()
+    assert (summary.assets, getattr(summary, severity), count) == (2, 1, 1)
 
 
 async def test_corrections_and_rejections_close_exposures(pipeline: Pipeline) -> None:

@@ -301,6 +301,21 @@ async def test_closed_run_recounts_a_finding_whose_severity_changed(pool: Pool, 
     assert (summary[f"findings_{severity}"], summary[f"findings_{new_severity}"]) == (0, 1)
 
 
+async def test_import_is_not_the_last_scan(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
+    await insert_run_target(pool, harness.workspace_id, harness.run_id, harness.target_id)
+    await pool.execute("UPDATE job_histories SET kind = 'import'")
+    never_scanned = "SELECT last_run_id IS NULL AND scanned_at IS NULL FROM target_summaries"
+
+    await project_events(pool, [await complete_run(harness)])
+    await refresh_summaries(pool)
+
+    assert await pool.fetchval(never_scanned)
+    async with pool.acquire() as conn:
+        await summaries_db.rebuild_all(conn)
+    assert await pool.fetchval(never_scanned)
+
+
 async def complete_run(harness: MergeHarness) -> Envelope:
     await harness.pool.execute(
         "UPDATE job_histories SET status = 'completed', started_at = now(), closed_at = now() WHERE id = $1",

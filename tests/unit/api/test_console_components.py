@@ -1,4 +1,4 @@
-"""The console's step graph layout and schedule presets."""
+"""The console's step graph layout, service rows and schedule presets."""
 
 from datetime import time
 from uuid import uuid4
@@ -8,6 +8,7 @@ import pytest
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.console.step_graph import lay_out
 from api.runs.schemas import Step
+from runlane.tools.products import merge_labels, omit_binary
 
 
 def test_steps_follow_their_dependencies_without_overlapping() -> None:
@@ -40,3 +41,16 @@ def test_a_preset_is_recognized_in_its_cron_expression(preset: str) -> None:
 @pytest.mark.parametrize("cron", ["*/5 2 * * *", "0 2,14 * * *", "0 2 15 * *", "@daily"])
 def test_other_cron_expressions_have_no_preset(cron: str) -> None:
     assert from_cron(cron) is None
+
+
+def test_software_is_listed_once_with_its_version() -> None:
+    labels = [None, "Nginx", "nginx 1.22.1", "nginx 1.22.1", "jQuery", "jQuery UI 1.13"]
+
+    assert merge_labels(labels) == ["nginx 1.22.1", "jQuery", "jQuery UI 1.13"]
+
+
+def test_only_text_banners_are_listed() -> None:
+    text = ["220-a\r\n220 b", r"220-a\x0D\x0A220 b"]
+    binary = ["J\ufffd\ufffd\ufffd\n8.0.36", r"J\x00\x00\x00\x0A8.0.36"]
+
+    assert [omit_binary(banner) for banner in (*text, *binary)] == [*text, None, None]
