@@ -129,7 +129,7 @@ async def match(session: Session, *conditions: Condition) -> int:
     """Update the exposures and coverage of the services whose assets meet `conditions`.
 
     A subject is left as it is while a change to it is being processed, which ends with another call.
-    Returns the number of services that were written.
+    Returns the number of services that changed.
     """
     found = await _load_services(session, conditions)
     await _apply_scanner_findings(session, found)
@@ -350,11 +350,20 @@ VALUES ($1, $2, $3, $4, $5)
 ON CONFLICT (workspace_id, service_id) DO UPDATE SET products = $3, digest = $4, alerted_ids = $5
 """
 
+# Omits the assets that were deleted after loading, or are being deleted or moved. Waiting could deadlock, and
+# the sweep matches those that remain.
+_LOCK_ASSETS: Final = """
+SELECT a.id FROM unnest($1::uuid[]) AS wanted (id)
+CROSS JOIN LATERAL (SELECT id FROM assets WHERE id = wanted.id FOR KEY SHARE SKIP LOCKED) a
+"""
+
 
 async def _write(
     session: Session, page: Sequence[_Service], results: Mapping[Software, _Result], pending: set[str]
 ) -> None:
     conn, workspace_id, rows = session.conn, session.workspace_id, {}
+    locked = {row["id"] for row in await conn.fetch(_LOCK_ASSETS, {each.asset_id for each in page})}
+    page = [each for each in page if each.asset_id in locked]
     for service in page:
         place = {name: getattr(service, name) for name in ("asset_id", "port", "protocol")}
         for each in (each for software in service.software for each in results[software].exposures):

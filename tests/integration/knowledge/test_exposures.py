@@ -1,5 +1,7 @@
 """Exposures follow both the advisories and the inventory."""
 
+from typing import Any
+
 import pytest
 
 from runlane.bus.audit import AuditContext
@@ -121,3 +123,20 @@ async def test_sweeps_cover_every_knowledge_base(pipeline: Pipeline, sweeps: Swe
     for each in both:
         assert len(await each.exposed()) == 1
         assert await each.rows("kind", "work_items", "status = 'runnable'") == [("freshness_sweep",)]
+
+
+async def test_asset_deleted_during_matching_does_not_keep_out_the_others(
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for host in ("deleted.test", "kept.test"):
+        await pipeline.add_service(host, "nginx/1.24.0")
+    assess = exposures._assess
+
+    async def delete_and_assess(*arguments: Any) -> object:
+        await pipeline.pool.execute("DELETE FROM assets WHERE value = 'deleted.test'")
+        return await assess(*arguments)
+
+    monkeypatch.setattr(exposures, "_assess", delete_and_assess)
+    await pipeline.add("a.json", osv())
+
+    assert [each.host for each in await pipeline.exposed()] == ["kept.test"]
