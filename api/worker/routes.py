@@ -212,8 +212,8 @@ async def bulk_claims(request: Request) -> Response:
 def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
     if worker.status is fleet_service.WorkerStatus.OFFLINE:
         raise Unavailable(
-            "The scan worker is marked offline because it has no open control stream (a long-lived "
-            "connection to the API). Open the control stream, then send this request again.",
+            "The scan worker is marked offline because it has no open control stream. "
+            "Open the control stream, then send this request again.",
             code="worker.offline",
         )
     incarnation, queues = worker.require_incarnation(), worker.queues.values()

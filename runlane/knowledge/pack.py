@@ -133,8 +133,7 @@ class Predicate(StrictModel):
     def _check_enum(self) -> Self:
         if (self.type == "enum") != bool(self.values):
             raise ValueError(
-                "A predicate (a kind of fact to extract) of type enum must list its allowed `values`. Other "
-                "types must not have `values`."
+                "A predicate of type enum must list its allowed `values`. Other types must not have `values`."
             )
         if unknown := set(self.synonyms.values()) - set(self.values):
             raise ValueError(

@@ -96,8 +96,7 @@ class WorkerSlots:
     def __post_init__(self) -> None:
         if not 0 <= self.extraction < self.total:
             detail = (
-                f"Cannot reserve {self.extraction} of the queue worker's {self.total} slots for extracting "
-                "facts from documents."
+                f"Cannot reserve {self.extraction} of the queue worker's {self.total} slots for extraction."
             )
             raise Invalid(
                 f"{detail} Set RUNLANE_WORK_EXTRACTION_SLOTS to a number from 0 to {self.total - 1}.",
