@@ -20,6 +20,7 @@ _SYNONYMS: Final = {
     "host": ("asset",),
     "port": ("service",),
     "vuln vulnerability vulnerabilities": ("finding",),
+    "task": ("work",),
     "user": ("member",),
     "dead-letter": ("dlq",),
     "rescan": ("asset rescan",),

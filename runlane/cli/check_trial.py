@@ -8,7 +8,7 @@ from typing import Any
 
 from runlane.cli.check_files import read_checks
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.output import escape_controls
+from runlane.cli.output import escape_controls, escape_lines
 from runlane.cli.scan_request import ALL_NETWORKS
 from runlane.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
 from runlane.probes.programs import PROBES
@@ -48,7 +48,7 @@ def run_trial(name: str, service: str, *, default_logins: bool) -> ExitCode:
         raise CommandError(f"Cannot check {service!r}: {error}", ExitCode.USAGE) from error
     for each in findings:
         print(escape_controls(f"Found ({check.severity}): {check.name} at {each.get('url', service)}"))
-        print(escape_controls(f"  {each['evidence']}"))
+        print(escape_lines(f"  {each['evidence']}", indent=2))
     if findings:
         return ExitCode.CHECK_FAILED
     if result.coverage.get("checks") and not result.error:

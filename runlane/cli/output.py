@@ -26,6 +26,7 @@ _CONTROL_NAMES: Final = {
     "\x07": "BEL",
     "\x08": "BS",
 }
+_LINE_BREAK: Final = re.compile(r"\r?\n")
 _HIDDEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 """Unicode categories of invisible characters, such as controls, bidi marks and surrogates."""
 
@@ -80,7 +81,7 @@ def print_fields(pairs: Sequence[tuple[str, object]]) -> None:
     """Print aligned name and value pairs."""
     width = max(len(name) for name, _ in pairs)
     for name, value in pairs:
-        print(f"{name:<{width}}  {escape_controls(value)}")
+        print(f"{name:<{width}}  {escape_lines(value, indent=width + 2)}")
 
 
 def print_resource(resource: object, pairs: Sequence[tuple[str, object]], *, as_json: bool) -> None:
@@ -152,7 +153,10 @@ def _pick(row: Mapping[str, object], column: Column) -> object:
         value = value.get(part)
     if isinstance(value, list):
         return ", ".join(str(each) for each in value)
-    return value.partition("\n")[0] if column.first_line_only and isinstance(value, str) else value
+    if isinstance(value, str):
+        lines = _LINE_BREAK.split(value)
+        return lines[0] if column.first_line_only else " ".join(lines)
+    return value
 
 
 def write_new_file(path: Path, body: bytes) -> None:
@@ -176,6 +180,17 @@ def escape_controls(value: object) -> str:
     if text.isprintable():
         return text
     return "".join(_escape(character) for character in text)
+
+
+def escape_lines(value: object, *, indent: int) -> str:
+    """Like `escape_controls`, but keep the line breaks and tabs of a text such as a traceback.
+
+    Lines after the first start with `indent` spaces, so that they cannot pass for the command's own output.
+    """
+    if not isinstance(value, str):
+        return escape_controls(value)
+    lines = _LINE_BREAK.split(value.rstrip("\r\n").expandtabs(4))
+    return ("\n" + " " * indent).join(map(escape_controls, lines))
 
 
 def format_age(text: str, now: datetime) -> str:

@@ -47,7 +47,9 @@ def _render_machine(machine: StateMachine[StatusT, VerbT]) -> str:
     )
     rows = [f"| `{source}` | {verb} | `{target}` |" for (source, verb), target in machine.transitions.items()]
     table = "\n".join(["| From | Action | To |", "|-|-|-|", *rows])
-    return f"## {machine.name.capitalize()}\n\n{diagram}\n\n{table}"
+    terminal = ", ".join(f"`{status}`" for status in type(machine.initial) if status in machine.terminal)
+    summary = f"Initial state: `{machine.initial}`. Terminal states: {terminal}."
+    return f"## {machine.name.capitalize()}\n\n{summary}\n\n{diagram}\n\n{table}"
 
 
 def _render_outcomes() -> str:

@@ -23,6 +23,10 @@ ANSWERS = {
     "Daily sign-in without SSO": "your name and password",
     "How do I reset my password?": "runlane sign-in",
     "scheduling weekly scans": "runlane schedule create",
+    "configure Okta": "RUNLANE_OIDC_ISSUER",
+    "unit test a task": "runlane_queue",
+    "monitor certificate expiry": "tls-expiring",
+    "take screenshots": "runlane asset screenshot list",
 }
 """Each question, and a text that one of the first three sections found must contain."""
 

@@ -24,6 +24,7 @@ from runlane.cli.output import (
     Column,
     Listing,
     escape_controls,
+    escape_lines,
     note,
     print_all,
     print_created,
@@ -246,9 +247,9 @@ def errors(job: JobId, as_json: JsonFlag = False) -> None:
             f"attempt {error['attempt']}: {error['outcome']}, "
             f"{error['occurrences']} times, last {error['last_occurred_at']}"
         )
-        print(f"{head}\n  {escape_controls(error['message'])}")
+        print(f"{head}\n  {escape_lines(error['message'], indent=4)}")
         if error["partial"]:
-            print(f"  Partial output: {escape_controls(error['partial'])}")
+            print(f"  Partial output: {escape_lines(error['partial'], indent=4)}")
 
 
 @app.command("result")

@@ -9,7 +9,7 @@ import typer
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
-from runlane.cli.output import escape_controls, note, print_json, print_result
+from runlane.cli.output import escape_controls, escape_lines, note, print_json, print_result
 
 StateDir = Annotated[
     Path | None,
@@ -73,7 +73,7 @@ def doctor(
     else:
         for check in checks:
             symbol = STATUS_SYMBOLS[check.level]
-            print(f"{symbol} {escape_controls(check.name):<20} {escape_controls(check.detail)}")
+            print(f"{symbol} {escape_controls(check.name):<20} {escape_lines(check.detail, indent=23)}")
     if worst_level(checks) is CheckLevel.FAIL:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
@@ -103,7 +103,12 @@ def docs(
     ] = False,
     folder: Annotated[Path, typer.Option(help="Root of the repository.")] = Path(),
 ) -> None:
-    """Regenerate the reference docs and .env.example."""
+    """Regenerate the reference docs and .env.example in Runlane's source code."""
+    if not (folder / "runlane/cli/docs.py").is_file():  # Another project has its own .env.example.
+        raise CommandError(
+            f"{folder.resolve()} is not a checkout of Runlane. Run this command in one, or pass --folder.",
+            ExitCode.USAGE,
+        )
     from runlane.cli.docs import write_docs
 
     changed = write_docs(folder, is_check=check)

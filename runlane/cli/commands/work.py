@@ -16,6 +16,7 @@ from runlane.cli.options import JsonFlag, Limit, Reason, Sort, confirm_cancel, w
 from runlane.cli.output import (
     Column,
     Listing,
+    escape_lines,
     note,
     print_all,
     print_fields,
@@ -47,11 +48,12 @@ RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", 
 SECTIONS = {
     "attempt_history": (
         Column("ATTEMPT", "attempt"), Column("WORKER", "worker"), Column("CLAIMED", "claimed_at"),
-        Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("ERROR", "error"),
+        Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"),
+        Column("ERROR", "error", first_line_only=True),
     ),
     "dead_letters": (
         Column("EPOCH", "epoch"), Column("ATTEMPT", "attempt"), Column("REASON", "reason"),
-        Column("FAILED", "created_at"), Column("ERROR", "error"),
+        Column("FAILED", "created_at"), Column("ERROR", "error", first_line_only=True),
     ),
     "blocked_by": (*RELATED_COLUMNS, Column("REASON", "reason")),
     "dependencies": (*RELATED_COLUMNS, Column("DONE", "satisfied_at")),
@@ -118,6 +120,10 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
         if rows := get_field(found, title, list[Json]):
             print(f"\n{title.replace('_', ' ')}")
             print_rows(rows, columns)
+    attempts = {each["error"]: each["attempt"] for each in get_field(found, "attempt_history", list[Json])}
+    for error, attempt in attempts.items():
+        if error != found["last_error"] and "\n" in str(error):  # The table has only its first line.
+            print(f"\nerror of attempt {attempt}\n  {escape_lines(error, indent=2)}")
 
 
 @app.command("wait")

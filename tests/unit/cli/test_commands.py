@@ -201,6 +201,15 @@ def test_generated_documents_are_up_to_date() -> None:
     assert result.returncode == 0, result.stderr
 
 
+def test_docs_command_leaves_another_project_alone(tmp_path: Path) -> None:
+    (tmp_path / ".env.example").write_text("MINE=1")
+
+    result = run_cli("admin", "docs", cwd=tmp_path)
+
+    assert "is not a checkout of Runlane" in result.err
+    assert (tmp_path / ".env.example").read_text() == "MINE=1"
+
+
 def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> None:
     page = run_cli("--help", cwd=tmp_path).out
 
@@ -240,6 +249,7 @@ def test_malformed_response_names_the_field(response: Json) -> None:
         ("hosts --port=80,443", "asset list --port 80 --port 443"),
         ("vulns ls --severity high,critical", "finding list --severity high --severity critical"),
         ("run new -t a.test,b.test --set a.ports=1,2", "run start -t a.test -t b.test --set a.ports=1,2"),
+        ("tasks", "work list"),
         ("run status", "run show"),
         ("job logs", "job tail"),
         ("retest 12345678", "finding retest 12345678"),

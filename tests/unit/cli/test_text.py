@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.cli.output import escape_controls, format_age
+from runlane.cli.output import Column, escape_controls, format_age, print_fields, print_rows
 
 
 def test_plain_text_is_left_alone() -> None:
@@ -25,6 +25,23 @@ def test_control_characters_are_shown_by_name() -> None:
 def test_invisible_characters_are_shown_by_code_point() -> None:
     assert escape_controls("a\u202eb\u200bc\x9b") == "a⟦U+202E⟧b⟦U+200B⟧c⟦U+009B⟧"
     assert escape_controls("\ud800") == "⟦U+D800⟧"
+
+
+def test_field_keeps_its_lines_but_cannot_forge_another(capsys: pytest.CaptureFixture[str]) -> None:
+    print_fields([("ERROR", "Boom\r\n\tat f\nSTATUS  done\r\x1b[1A\x85\n"), ("STATUS", None)])
+
+    assert capsys.readouterr().out.splitlines() == [
+        "ERROR   Boom",
+        "            at f",
+        "        STATUS  done⟦CR⟧⟦ESC⟧[1A⟦U+0085⟧",
+        "STATUS  -",
+    ]
+
+
+def test_table_row_stays_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    print_rows([{"e": "a\r\nb\tc"}], [Column("ALL", "e"), Column("FIRST", "e", first_line_only=True)])
+
+    assert capsys.readouterr().out == "ALL\tFIRST\na b⟦TAB⟧c\ta\n"
 
 
 @given(st.text())
