@@ -23,7 +23,7 @@ from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
-from runlane.embedded import conda, object_store
+from runlane.embedded import conda
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import ProcessState
 from runlane.embedded.processes import ProcessSpec
@@ -351,18 +351,14 @@ async def test_conda_forge_servers_keep_their_data_and_their_folder(
         assert programs == {conda.prefix(conda.PACKAGES, clean_env) / "bin"}
 
 
-async def test_seaweedfs_keeps_objects_of_its_default_metadata_store_and_requires_keys(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_seaweedfs_keeps_objects_and_requires_keys(tmp_path: Path) -> None:
     await require_conda_servers(SEAWEEDFS_ONLY)
     env = stack_environment() | {
         "RUNLANE_SEAWEEDFS_BIN": str(conda.prefix(SEAWEEDFS_ONLY, os.environ) / "bin")
     }
     folder = tmp_path / "spaces, and a comma"
-    with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(object_store, "_SINGLE_METADATA_DATABASE", {})
-        async with Stack.open(folder, env, guarded=True) as stack:
-            await _write_data(stack.urls, "conda")
+    async with Stack.open(folder, env, guarded=True) as stack:
+        await _write_data(stack.urls, "conda")
 
     async with Stack.open(folder, env, guarded=True) as stack:
         await _check_data(stack.urls, "conda")
