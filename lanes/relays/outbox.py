@@ -335,7 +335,7 @@ class OutboxRelay:
         try:
             created = await outbox.ensure_partitions(self._conn)
         except asyncpg.PostgresError as error:
-            # Not fatal: events go to the default partition.
+            # Not fatal: partitions exist days ahead, and events without one go to the default partition.
             log.error("outbox_partitioning_failed", error=str(error))  # noqa: TRY400
         else:
             log.info("outbox_partitions_ensured", created=created)

@@ -410,5 +410,12 @@ async def begin_epoch(conn: Connection, base: int) -> int:
 
 
 async def ensure_partitions(conn: Connection) -> int:
-    """Create the outbox table's partitions for today and the coming days. Return how many were missing."""
-    return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
+    """Create the outbox table's partitions for today and the coming days. Return how many were missing.
+
+    Raises:
+        asyncpg.LockNotAvailableError: A long transaction, such as a backup, is using the outbox. Waiting for
+            it would block the relay and every writer.
+    """
+    async with conn.transaction():
+        await conn.execute("SET LOCAL lock_timeout = '1s'")
+        return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))

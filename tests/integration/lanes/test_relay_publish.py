@@ -150,6 +150,18 @@ async def test_a_transaction_that_commits_late_is_published_late(
     assert await sequences(redis) == [1, 2]
 
 
+async def test_open_transaction_does_not_stall_a_relay_that_must_add_a_partition(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox, "PARTITION_DAYS_AHEAD", outbox.PARTITION_DAYS_AHEAD + 1)
+    await produce(pool, [created(workspace_id)])
+
+    async with pool.acquire() as backup, backup.transaction():
+        await backup.execute("LOCK outbox_batches IN ACCESS SHARE MODE")
+        async with running(relay(settings)):
+            await published(pool, redis, 1)
+
+
 async def _is_on_stream(redis: Redis, event: Envelope) -> bool:
     return str(event.id).encode() in [fields[b"id"] for fields in await entries(redis)]
 
