@@ -143,7 +143,8 @@ async def test_imported_host_is_scanned_alone_and_once(api: ApiHarness, caller: 
 async def test_retest_is_not_the_last_scan_of_its_target(api: ApiHarness, caller: Caller) -> None:
     await api.add_target(caller, "lab.test")
     await Importer(api, caller).run(json_lines(nuclei_result("http://a.lab.test:81/")))
-    first = await api.pool.fetchval("SELECT id FROM job_histories")
+    # The import stands in for a scan.
+    first = await api.pool.fetchval("UPDATE job_histories SET kind = DEFAULT RETURNING id")
     [finding] = (await caller.http.get("/v1/findings")).json()["items"]
     retest = UUID((await caller.http.post(f"/v1/findings/{finding['id']}/retest")).json()["run_id"])
 

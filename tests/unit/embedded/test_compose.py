@@ -319,7 +319,8 @@ def test_lock_files_have_hashes_and_no_urls(name: str) -> None:
     text = (ROOT / name).read_text()
 
     assert "://" not in text
-    assert len(_pins(ROOT / name)) == len(re.findall(r"^\S+==.*\\\n {4}--hash=sha256:", text, re.MULTILINE))
+    requirements = re.findall(r"^[^\s#]+", text, re.MULTILINE)
+    assert requirements == re.findall(r"^(\S+==\S+) .*\\\n {4}--hash=sha256:", text, re.MULTILINE)
 
 
 def _subcommands(command: object) -> Mapping[str, object]:
