@@ -1,5 +1,6 @@
 """Exposures follow both the advisories and the inventory."""
 
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -9,7 +10,7 @@ from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
 from runlane.registry.inventory.triage import FindingStatus, update_findings
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
-from tests.support.knowledge.advisories import CVE, cve, kev, osv
+from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.sweep_harness import SweepHarness
 
@@ -33,6 +34,20 @@ async def test_events_report_an_exposure_its_exploitation_and_its_end(pipeline: 
     assert (exposure.severity, exposure.is_exploited) == ("high", True)
     assert await pipeline.alerts() == [("detected", CVE), ("detected", CVE), ("resolved", CVE)]
     assert not await other.rows("id", "vulnerabilities")
+
+
+@pytest.mark.parametrize(
+    "names", list(permutations(("exploited", "CVE-2099-0001", "LABDB-2099-1"))), ids=",".join
+)
+async def test_later_exploitation_alerts_again_but_a_second_source_does_not(
+    pipeline: Pipeline, names: tuple[str, ...]
+) -> None:
+    await pipeline.add_service("legacy.test", "Apache/2.2.22")
+
+    for name in names:
+        await pipeline.add(f"{name}.json", (LAB_ADVISORIES / f"{name}.json").read_bytes())
+
+    assert await pipeline.alerts() == [("detected", "CVE-2099-0001")] * (1 if names[0] == "exploited" else 2)
 
 
 async def test_a_rejection_overrides_other_sources(pipeline: Pipeline) -> None:

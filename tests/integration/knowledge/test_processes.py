@@ -79,8 +79,13 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
     undisturbed = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "undisturbed"))
     await run_scenario(undisturbed)
     await pipeline.add_service("legacy.test", "Apache/2.2.22")
-    for name in reversed(FILES):
-        await pipeline.submit(name, FILES[name])
+    # Kills reorder documents, and a CVE alerts again if its exploitation becomes known after its versions.
+    files = dict(FILES)
+    await pipeline.submit("exploited.json", files.pop("exploited.json"))
+    await kill_worker_in_transaction(pipeline, database, "knowledge_claims")
+    await pipeline.drain()
+    for name in reversed(files):
+        await pipeline.submit(name, files[name])
     broken = await pipeline.submit("broken.json", b'{"id": "A-1", "modified": "timed out"}')
 
     for table in ("knowledge_claims", "vulnerabilities"):
@@ -97,8 +102,8 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
         ("ingest_metadata", "failed")
     ]
     assert (await pipeline.source(broken)).reason == "/modified must be an ISO 8601 time, but is 'timed out'."
-    assert len(await pipeline.rows("item_id", "work_attempts", "outcome = 'expired'")) >= 2
-    assert len(await pipeline.rows("id", "outbox", "type = 'vulnerability.detected'")) == 1
+    assert len(await pipeline.rows("item_id", "work_attempts", "outcome = 'expired'")) >= 3
+    assert await pipeline.alerts() == [("detected", "CVE-2099-0001")]
 
 
 async def test_every_item_can_be_repeated_but_not_by_another_workspace(pipeline: Pipeline) -> None:
