@@ -9,14 +9,19 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _MAX_KILL_PASSES: Final = 50
+_EXEC_TIMEOUT_S: Final = 2.0
+_EXEC_POLL_S: Final = 0.001
+
+_Content = TypeVar("_Content", bound=Sized)
 
 
 def python_argv(
@@ -64,10 +69,38 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
+def read_after_exec(pid: int, read: Callable[[], _Content]) -> _Content:
+    """Call `read`, which reads a process's command line or environment, and retry if `exec` interfered.
+
+    Linux shows both as empty while it loads a program, which continues after `subprocess.Popen` has returned.
+    The wait is limited to two seconds. Errors of `read` are passed on.
+    """
+    deadline = time.monotonic() + _EXEC_TIMEOUT_S
+    previous = None
+    while not (content := read()) and time.monotonic() < deadline:
+        address = _code_address(pid)
+        if address == 0:
+            time.sleep(_EXEC_POLL_S)
+        elif address in (None, previous):  # No program was loaded during the read, so it is really empty.
+            break
+        previous = address
+    return content
+
+
+def _code_address(pid: int) -> int | None:
+    """Return `startcode` of proc_pid_stat(5), which is 0 during `exec`, or None without a running program."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return None
+    virtual_size, start_code = int(fields[20]), int(fields[23])
+    return start_code if virtual_size else None
+
+
 def read_mark(pid: int, variable: str) -> str | None:
     """Read a variable from a process's environment, or return None if it is unset or unreadable."""
     try:
-        block = Path(f"/proc/{pid}/environ").read_bytes()
+        block = read_after_exec(pid, Path(f"/proc/{pid}/environ").read_bytes)
     except OSError:
         return None
     prefix = f"{variable}=".encode()

@@ -10,14 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import psutil
 import structlog
 
 from runlane.core import errors
 from runlane.core.processes import kill_group, kill_process
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.fork_server import ForkedProcess, ForkServer
-from runlane.embedded.state import STOP_GRACE_S, ProcessRecord
+from runlane.embedded.state import STOP_GRACE_S, ProcessRecord, has_argv
 
 POLL_S: Final = 0.03
 MAX_PROBE_INTERVAL_S: Final = 0.25
@@ -149,13 +148,9 @@ def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
 
     Returns None if the process has exited, or if its command line differs from the one in `spec`.
     """
-    if not record.is_alive():
-        return None
-    try:
-        same = psutil.Process(record.pid).cmdline() == list(spec.argv)
-    except psutil.Error:
-        same = False
-    return RunningProcess(spec.name, record, None) if same else None
+    if record.is_alive() and has_argv(record.pid, spec.argv):
+        return RunningProcess(spec.name, record, None)
+    return None
 
 
 async def wait_ready(

@@ -24,6 +24,7 @@ from typing import Final, Self
 import psutil
 
 from runlane.core.files import write_private
+from runlane.core.processes import read_after_exec
 from runlane.embedded.errors import StackBusy, StackError
 
 LOOPBACK: Final = "127.0.0.1"
@@ -209,15 +210,23 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
     return record if record.is_alive() else None
 
 
+def has_argv(pid: int, argv: Sequence[str]) -> bool:
+    """Return whether a process has exactly this command line. False if it has exited or is unreadable."""
+    try:
+        return read_after_exec(pid, psutil.Process(pid).cmdline) == list(argv)
+    except psutil.Error:
+        return False
+
+
 def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
     """Return the record of the running process that has exactly this command line, or None.
 
     Servers of different local installations cannot be confused, because their command lines contain different
     folders.
     """
-    for process in psutil.process_iter(["cmdline"]):
-        if process.info["cmdline"] == list(argv):
-            return ProcessRecord.from_pid(process.pid, stop_signal)
+    for pid in psutil.pids():
+        if has_argv(pid, argv):
+            return ProcessRecord.from_pid(pid, stop_signal)
     return None
 
 
