@@ -6,6 +6,7 @@ import hashlib
 import os
 import shutil
 import stat
+import subprocess
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -145,11 +146,12 @@ async def _create_environment(
     await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
     options = ("--yes", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge")
     with log_path.open("wb") as log_file:
-        process = await asyncio.create_subprocess_exec(
-            *(installer, "create", *options, *packages.specs),
-            stdin=asyncio.subprocess.DEVNULL,
+        # If asyncio's own launch is cancelled, the installer's children survive and keep the lock.
+        process = subprocess.Popen(  # noqa: ASYNC220
+            [installer, "create", *options, *packages.specs],
+            stdin=subprocess.DEVNULL,
             stdout=log_file,
-            stderr=asyncio.subprocess.STDOUT,
+            stderr=subprocess.STDOUT,
             env={name: value for name, value in env.items() if not name.startswith("RUNLANE_")},
             pass_fds=[lock.fileno()],  # If this process is killed, the installer keeps the lock.
             start_new_session=True,
@@ -159,13 +161,13 @@ async def _create_environment(
     try:
         while process.returncode is None:
             try:
-                await asyncio.wait_for(process.wait(), PROGRESS_INTERVAL_S)
-            except TimeoutError:
+                await asyncio.to_thread(process.wait, PROGRESS_INTERVAL_S)
+            except subprocess.TimeoutExpired:
                 report(f"Still installing after {time.monotonic() - started_at:.0f} s. Log: {log_path}")
     finally:
         if process.returncode is None:
             kill_group(process.pid)
-            await process.wait()
+            await asyncio.to_thread(process.wait)
     if process.returncode != 0:
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
         raise StackError(f"{Path(installer).name} exited with code {process.returncode}. See {log_path}.")

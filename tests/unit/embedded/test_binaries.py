@@ -6,6 +6,7 @@ Scripts stand in for the installer and the servers. They print what the real pro
 import asyncio
 import os
 import shutil
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from runlane.embedded.errors import ServerNotFound, StackError
 from runlane.embedded.privileges import RunAs
 from runlane.embedded.selection import SOURCE_VARIABLE, predict_binary, select_binaries
 from runlane.embedded.urls import is_external
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_S, is_process_alive, until
 
 VERSIONS = {
     "postgres": "postgres (PostgreSQL) 18.6",
@@ -242,6 +243,22 @@ async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine
     machine.add_installer()
     assert (await machine.start("s3")).source is Source.CONDA_FORGE
     assert len(machine.installations) == 2
+
+
+async def test_interruption_right_after_the_launch_stops_the_installers_children(machine: Machine) -> None:
+    child = machine.root / "child"
+    machine.add_installer(then=f"sleep 600 & echo $! > {child}.new; mv {child}.new {child}; wait")
+    start = asyncio.create_task(machine.start("s3"))
+    log_path = conda.prefix(conda.PACKAGES, machine.env).with_suffix(".log")
+    await until(log_path.exists, poll_s=0)
+    deadline = time.monotonic() + WAIT_S
+    while not child.exists() and time.monotonic() < deadline:
+        time.sleep(0.01)  # noqa: ASYNC251  # The installer advances while the event loop does not.
+
+    start.cancel()
+    await asyncio.wait([start])
+
+    await until(lambda: not is_process_alive(int(child.read_text())))
 
 
 async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: Machine) -> None:
