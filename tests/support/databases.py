@@ -176,7 +176,8 @@ class DatabaseRecycler:
         is_small = all(versions[name][0] <= MAX_REUSED_RELATION_BYTES for name in changed & versions.keys())
         if not changed or (is_small and self._can_reset):
             await self._reset(changed)
-            self._is_clean = True
+            # VACUUM cannot truncate a table that autovacuum uses. New rows would then not change its size.
+            self._is_clean = self._table_versions.keys() <= self._seed_rows.keys()
         return violations
 
     async def aclose(self) -> None:
@@ -274,8 +275,7 @@ class DatabaseRecycler:
             for table in self._seed_rows.keys() & tables:
                 await conn.copy_to_table(table, source=BytesIO(self._seed_rows[table]))
             self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
-            if self._seed_rows.keys() & tables:
-                self._table_versions = await self._read_table_versions()
+            self._table_versions = await self._read_table_versions()
         await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")
         await conn.execute("SELECT pg_stat_reset()")
 

@@ -89,3 +89,14 @@ async def test_violation_is_reported_after_every_test(database_recycler: Databas
         await pool.execute("UPDATE jobs SET failures = 1")
 
         assert [violation.name for violation in await database_recycler.release()] == ["I4.failure_count"]
+
+
+async def test_rows_do_not_survive_a_vacuum_that_cannot_truncate(database_recycler: DatabaseRecycler) -> None:
+    for vacuum_truncate in ("off", "on", "on"):
+        await database_recycler.acquire()
+        pool = await database_recycler.pool({})
+        assert await pool.fetchval("SELECT count(*) FROM workspaces") == 0
+        await insert_workspace(pool, "test", [])
+        await pool.execute("UPDATE bus_state SET last_seq = last_seq")
+        await (await database_recycler._connection()).execute(f"SET vacuum_truncate = {vacuum_truncate}")
+        await database_recycler.release()
