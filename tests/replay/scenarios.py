@@ -118,6 +118,23 @@ async def _worker_disconnected(harness: RunHarness) -> ScenarioResult:
     return _run_result(run_id, status, "run_worker_disconnected")
 
 
+async def _disconnected_then_delayed(harness: RunHarness) -> ScenarioResult:
+    """A batch is cancelled and the workflow then waits for its job, which any disconnect can lead to."""
+    gate = Gate()
+
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
+        return FakeResult(None) if job.attempt == 2 else FakeResult()
+
+    async with harness.workers(), harness.host(gate.tool, slots=1) as host:
+        run_id = await harness.start(graph(a=[]))
+        await gate.entered()
+        await harness.lose(host)
+        async with harness.host(tool):
+            status = await harness.wait_for_result(run_id)
+        gate.open()
+    return _run_result(run_id, status, "run_worker_disconnected_then_delayed")
+
+
 async def _tool_failed(harness: RunHarness) -> ScenarioResult:
     def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else FakeResult()
@@ -305,6 +322,7 @@ SCENARIOS: Final = (
     Scenario(_step_failed, ("run_step_failed_dependents_skipped",), "failed"),
     Scenario(_worker_lost, ("run_worker_lost",), "completed"),
     Scenario(_worker_disconnected, ("run_worker_disconnected",), "completed"),
+    Scenario(_disconnected_then_delayed, ("run_worker_disconnected_then_delayed",), "completed"),
     Scenario(_tool_failed, ("run_tool_failed_then_retried",), "completed"),
     Scenario(_cancelled, ("run_cancelled_while_running",), "cancelled"),
     Scenario(_cancelled_in_temporal, ("run_cancelled_in_temporal",), "cancelled"),
