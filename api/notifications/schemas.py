@@ -9,6 +9,7 @@ from pydantic import Field, StringConstraints, model_validator
 from api.dependencies import PageQuery
 from api.schemas import GroupRef, Name, Printable, ReasonRequest, RequestModel, ResponseModel
 from runlane.events import Severity
+from runlane.messages.model import DigestEntry
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$", max_length=100)]
@@ -29,6 +30,8 @@ class Notification(ResponseModel):
     is_digest: bool
     events: int = Field(description="The number of events covered.")
     event_ids: list[UUID] = Field(description="The IDs of the first events, at most 10.")
+    entries: list[DigestEntry] = Field(description="The worst findings of a digest, worst first, at most 15.")
+    unlisted: str = Field(description="A summary of the findings that `entries` leaves out, if any.")
     occurred_at: datetime = Field(description="The time of the latest event.")
     created_at: datetime
     updated_at: datetime

@@ -52,6 +52,7 @@ CREATE TABLE vulnerabilities (
   accepted_until date,
   severity_override text
     CHECK (severity_override IN ('info', 'low', 'medium', 'high', 'critical')),
+  last_open_severity text,
   effective_severity text NOT NULL
     GENERATED ALWAYS AS (coalesce(severity_override, severity)) STORED,
   group_key text NOT NULL GENERATED ALWAYS AS (left(coalesce(upgrade, check_id), 250)) STORED,

@@ -55,6 +55,7 @@ CREATE TABLE notifications (
   is_digest boolean NOT NULL,
   events integer NOT NULL CHECK (events > 0),
   event_ids uuid[] NOT NULL,
+  entries jsonb NOT NULL DEFAULT '[]',
   occurred_at timestamptz NOT NULL,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   updated_at timestamptz NOT NULL DEFAULT clock_timestamp(),

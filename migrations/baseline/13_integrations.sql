@@ -63,6 +63,7 @@ CREATE TABLE deliveries (
   body jsonb NOT NULL,
   digest text,
   events integer NOT NULL DEFAULT 1 CHECK (events > 0),
+  entries jsonb NOT NULL DEFAULT '[]',
   state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'delivered', 'failed', 'skipped')),
   attempts integer NOT NULL DEFAULT 0,
   refusals integer NOT NULL DEFAULT 0,
@@ -109,12 +110,13 @@ CREATE TABLE delivery_attempts (
 
 CREATE TABLE delivery_windows (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  integration_id uuid NOT NULL,
   type text NOT NULL,
   run_id uuid,
   started_at timestamptz NOT NULL,
   events integer NOT NULL,
-  UNIQUE NULLS NOT DISTINCT (workspace_id, type, run_id)
+  UNIQUE NULLS NOT DISTINCT (workspace_id, integration_id, type, run_id)
 );
 COMMENT ON TABLE delivery_windows IS
-  'A count of recent events of one type and run. Above a threshold they become a digest.';
+  'A count of the recent events for one chat, of one type and run. Above a threshold they become a digest.';
 CREATE INDEX delivery_windows_started ON delivery_windows (started_at);

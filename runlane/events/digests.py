@@ -2,7 +2,8 @@
 
 The rules apply both to users' notifications and to chat integrations. Events are similar if they
 have the same type and belong to the same run. In each time window, the first few similar events are sent
-individually. The rest are sent as one digest, which has the severity of its most severe event.
+individually. The rest are sent as one digest, which has the severity of its most severe event and lists its
+worst findings. The announcement of a critical finding is never part of a digest.
 
 Source: event bridge specification.
 """
@@ -16,6 +17,9 @@ from runlane.events.payloads.base import FindingSeverity
 
 DIGEST_THRESHOLD: Final = 20
 DIGEST_WINDOW: Final = timedelta(minutes=1)
+
+ANNOUNCEMENTS: Final = ("vulnerability.detected", "vulnerability.reopened")
+"""The event types that say that a finding needs attention."""
 
 SEVERITY_ORDER: Final = tuple(Severity)
 """All severities, lowest first."""
@@ -48,6 +52,11 @@ def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
         return Severity(str(severity))
     policy = EVENT_POLICY.get(event_type)
     return policy.severity if policy else Severity.NONE
+
+
+def is_always_individual(event_type: str, data: Mapping[str, object]) -> bool:
+    """Return whether an event is sent separately in any burst, and does not count towards the threshold."""
+    return event_type in ANNOUNCEMENTS and get_severity(event_type, data) is Severity.CRITICAL
 
 
 def severities_from(minimum: Severity) -> tuple[Severity, ...]:

@@ -10,7 +10,7 @@ schedules its own next start before it ends. It holds the row lock while doing s
 new delivery.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cache, cached_property
@@ -25,7 +25,13 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import deliveries, integrations
 from runlane.events import BusEvent, Severity
-from runlane.events.digests import DIGEST_WINDOW, SEVERITY_ORDER, count_individual, severities_from
+from runlane.events.digests import (
+    DIGEST_WINDOW,
+    SEVERITY_ORDER,
+    count_individual,
+    is_always_individual,
+    severities_from,
+)
 from runlane.events.outbound import outbound_body
 from runlane.integrations.model import (
     CHAT_KINDS,
@@ -33,7 +39,10 @@ from runlane.integrations.model import (
     IntegrationKind,
     get_delivery_severity,
     is_selected,
+    may_close_ticket,
 )
+from runlane.messages.model import DigestEntry
+from runlane.messages.service import load_entries, merge_entries_sql
 
 OVERDUE_AFTER: Final = timedelta(minutes=1)
 """A delivery that has been due for this long is assumed to have lost its sender."""
@@ -54,7 +63,7 @@ class OutboundEvent:
     """An event to send to integrations. `is_bulk` is true if one user action caused many such events."""
 
     def __init__(self, event: BusEvent) -> None:
-        envelope = event.envelope
+        envelope = self.envelope = event.envelope
         self._event = event
         self.workspace_id = envelope.workspace_id
         self.event_id = envelope.id
@@ -68,7 +77,7 @@ class OutboundEvent:
     @cached_property
     def run_id(self) -> UUID | None:
         try:
-            return UUID(str(self._event.envelope.data["run_id"]))
+            return UUID(str(self.envelope.data["run_id"]))
         except (KeyError, ValueError):
             return None
 
@@ -121,16 +130,14 @@ WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_i
 """
 
 _COUNT_IN_WINDOWS: Final = """
-INSERT INTO delivery_windows AS w (workspace_id, type, run_id, started_at, events)
-SELECT g.workspace_id, g.type, g.run_id, clock_timestamp(), g.events
-FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::int[]) AS g (workspace_id, type, run_id, events)
-ORDER BY g.workspace_id, g.type, g.run_id
-ON CONFLICT (workspace_id, type, run_id) DO UPDATE SET
-  started_at = CASE WHEN w.started_at > excluded.started_at - $5::interval THEN w.started_at
+INSERT INTO delivery_windows AS w (workspace_id, integration_id, type, run_id, events, started_at)
+SELECT *, clock_timestamp() FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::uuid[], $5::int[])
+ON CONFLICT (workspace_id, integration_id, type, run_id) DO UPDATE SET
+  started_at = CASE WHEN w.started_at > excluded.started_at - $6::interval THEN w.started_at
                   ELSE excluded.started_at END,
-  events = excluded.events + CASE WHEN w.started_at > excluded.started_at - $5::interval THEN
+  events = excluded.events + CASE WHEN w.started_at > excluded.started_at - $6::interval THEN
   w.events ELSE 0 END
-RETURNING workspace_id, type, run_id, started_at, events
+RETURNING workspace_id, integration_id, type, run_id, started_at, events
 """
 
 # LATERAL forces one unique-index lookup per pair. A plain join could read each integration's whole log.
@@ -147,17 +154,17 @@ _LEVELS: Final = ", ".join(f"'{severity}'" for severity in SEVERITY_ORDER)
 _INSERT: Final = """
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events, due_at,
-   state, ended_at, error)
+   entries, state, ended_at, error)
 SELECT r.workspace_id, i.id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body,
-  r.digest, r.events, coalesce(r.due_at, clock_timestamp()),
+  r.digest, r.events, coalesce(r.due_at, clock_timestamp()), r.entries,
   CASE WHEN i.is_disabled THEN 'skipped' ELSE 'pending' END,
-  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $13::text END
+  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $14::text END
 FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[],
-            $8::text[]::jsonb[], $9::text[], $10::int[], $11::timestamptz[])
+            $8::text[]::jsonb[], $9::text[], $10::int[], $11::timestamptz[], $12::text[]::jsonb[])
   AS r (workspace_id, integration_ids, event_id, type, severity, subject, sequence, body, digest, events,
-        due_at)
+        due_at, entries)
 CROSS JOIN LATERAL (
-  SELECT id, id = ANY($12::uuid[]) AS is_disabled
+  SELECT id, id = ANY($13::uuid[]) AS is_disabled
   FROM unnest(string_to_array(r.integration_ids, ',')::uuid[]) AS id) AS i
 """
 
@@ -168,6 +175,7 @@ _UPSERT_DIGESTS: Final = f"""
 ON CONFLICT (integration_id, digest) WHERE digest IS NOT NULL AND replay = 0
 DO UPDATE SET
   events = deliveries.events + excluded.events,
+  entries = {merge_entries_sql("deliveries.entries", "excluded.entries")},
   (severity, subject, body) = (
     SELECT each.severity, each.subject, each.body
     FROM (VALUES (0, deliveries.severity, deliveries.subject, deliveries.body),
@@ -212,7 +220,7 @@ async def _lock_subscribers(
             each
             for each in subscribers
             if each.workspace_id == workspace_id
-            and severity in severities_from(each.min_severity)
+            and (severity in severities_from(each.min_severity) or may_close_ticket(each.kind, event_type))
             and is_selected(each.kind, each.events, event_type)
         ]
 
@@ -230,38 +238,35 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     This also schedules the Temporal workflows that send the messages.
 
     For a chat, many similar events are combined into one digest. The digest has the id of the first of these
-    events, and shows the most severe one.
+    events, has the title of the most severe one, and lists the worst findings.
     """
     matches = await _lock_subscribers(conn, events)
     if not matches:
         return
     matched = {each.id: each for found in matches.values() for each in found}
-    chats = {each.id for each in matched.values() if each.kind in CHAT_KINDS}
     disabled = [each.id for each in matched.values() if each.status != "active"]
-    for_chats = [event for event, found in matches.items() if any(each.id in chats for each in found)]
-    windows = await _assign_digest_windows(conn, for_chats) if chats else {}
+    windows = await _assign_digest_windows(conn, matches)
     existing = set()
     if windows:
-        existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, list(chats), list(windows))))
-    individual: list[_Draft] = []
+        ids = map(set, zip(*windows, strict=True))
+        existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, *ids)))
+    individual = []
     digests: dict[tuple[UUID, str], _Draft] = {}
     for event, subscribers in matches.items():
-        started_at = windows.get(event.event_id)
-        if direct := [each for each in subscribers if started_at is None or each.id not in chats]:
-            individual.append(_Draft(direct, [event]))
-        if started_at is None:
-            continue
+        if direct := [each for each in subscribers if (each.id, event.event_id) not in windows]:
+            individual.append(_to_values(_Draft(direct, [event])))
         for subscriber in subscribers:
-            if subscriber.id in chats and (subscriber.id, event.event_id) not in existing:
+            pair = (subscriber.id, event.event_id)
+            if (started_at := windows.get(pair)) and pair not in existing:
                 # The version keeps new events out of a digest that was skipped by disabling.
                 key = f"{event.type}/{event.run_id}/{started_at.isoformat()}/{subscriber.version}"
                 empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
                 digests.setdefault((subscriber.id, key), empty).events.append(event)
-    for statement, drafts in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, list(digests.values()))):
-        if drafts:
-            await conn.execute(
-                statement, *zip(*map(_to_values, drafts), strict=True), disabled, DISABLED_REASON
-            )
+    entries = await load_entries(conn, [[e.envelope for e in each.events] for each in digests.values()])
+    combined = list(map(_to_values, digests.values(), entries))
+    for statement, rows in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, combined)):
+        if rows:
+            await conn.execute(statement, *zip(*rows, strict=True), disabled, DISABLED_REASON)
     await schedule_senders(conn, sorted(matched))
 
 
@@ -376,30 +381,36 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
     return list(integration_ids)
 
 
-async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
+async def _assign_digest_windows(
+    conn: Connection, matches: Mapping[OutboundEvent, Sequence[Subscriber]]
+) -> dict[tuple[UUID, UUID], datetime]:
     """Decide which events to combine into digests instead of sending them one by one.
 
-    Events with the same workspace, type and run are counted in fixed time windows. Once a window has too many
-    events, further ones go into its digest. Events from bulk actions always go into the digest.
+    The events of one type and run that a chat receives are counted in fixed time windows. Once a window has
+    too many events, further ones go into its digest, like all events from bulk actions.
 
     Returns:
-        `{event id: start of its time window}` for the events that go into a digest.
+        `{(integration id, event id): start of its time window}` for the events that go into a digest.
     """
-    groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
-    for event in events:
-        groups.setdefault((event.workspace_id, event.type, event.run_id), []).append(event)
+    groups: dict[tuple[UUID, UUID, str, UUID | None], list[OutboundEvent]] = {}
+    for event, subscribers in matches.items():
+        for each in subscribers:
+            if each.kind in CHAT_KINDS and not is_always_individual(event.type, event.envelope.data):
+                groups.setdefault((event.workspace_id, each.id, event.type, event.run_id), []).append(event)
+    if not groups:
+        return {}
     sizes = [len(group) for group in groups.values()]
     rows = await conn.fetch(_COUNT_IN_WINDOWS, *zip(*groups, strict=True), sizes, DIGEST_WINDOW)
     windows = {}
-    for workspace_id, event_type, run_id, started_at, total in rows:
-        group = groups[workspace_id, event_type, run_id]
+    for workspace_id, integration_id, event_type, run_id, started_at, total in rows:
+        group = groups[workspace_id, integration_id, event_type, run_id]
         for recent, event in enumerate(group, total - len(group)):
             if not count_individual(1, recent, is_bulk=event.is_bulk):
-                windows[event.event_id] = started_at
+                windows[integration_id, event.event_id] = started_at
     return windows
 
 
-def _to_values(draft: _Draft) -> tuple[object, ...]:
+def _to_values(draft: _Draft, entries: Sequence[DigestEntry] = ()) -> tuple[object, ...]:
     first = draft.events[0]
     most_severe = max(draft.events, key=lambda event: SEVERITY_ORDER.index(event.severity))
     return (
@@ -414,4 +425,5 @@ def _to_values(draft: _Draft) -> tuple[object, ...]:
         draft.digest,
         len(draft.events),
         draft.due_at,
+        encode_json(entries),
     )

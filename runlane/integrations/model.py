@@ -60,6 +60,7 @@ CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind
 """Chats and email. Only these receive a burst of events as a digest."""
 
 TRIAGED: Final = "vulnerability.status.updated"
+_CLOSING_EVENTS: Final = ("vulnerability.resolved", TRIAGED)
 _CLOSED_STATUSES: Final = ("resolved", "accepted", "false_positive")
 _FINDING_PREFIX: Final = "vulnerability."
 
@@ -84,7 +85,7 @@ class PresetFilter:
 
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
-    closing = ["vulnerability.resolved", TRIAGED] if kind in TICKET_KINDS else []
+    closing = _CLOSING_EVENTS if kind in TICKET_KINDS else ()
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
     presets = {
@@ -181,6 +182,11 @@ def matches_filter(entry: str, event_type: str) -> bool:
 
 def supports_event(kind: IntegrationKind, event_type: str) -> bool:
     return kind not in TICKET_KINDS or event_type.startswith(_FINDING_PREFIX)
+
+
+def may_close_ticket(kind: IntegrationKind, event_type: str) -> bool:
+    """Return whether an event ignores the minimum severity, which its finding may since have fallen below."""
+    return kind in TICKET_KINDS and event_type in _CLOSING_EVENTS
 
 
 def get_triage_effect(event_type: str, body: Mapping[str, Any]) -> Literal["close", "reopen"] | None:

@@ -120,11 +120,11 @@ _COLUMN_NAMES: Final = ", ".join(column.name for column in _DELIVERY_COLUMNS)
 _COPY_FOR_REPLAY: Final = f"""
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, replay, type, severity, subject, sequence, body, digest, events,
-   ticket)
+   entries, ticket)
 SELECT d.workspace_id, d.integration_id, d.event_id,
   (SELECT max(o.replay) + 1 FROM deliveries o
    WHERE o.integration_id = d.integration_id AND o.event_id = d.event_id),
-  d.type, d.severity, d.subject, d.sequence, d.body, d.digest, d.events, d.ticket
+  d.type, d.severity, d.subject, d.sequence, d.body, d.digest, d.events, d.entries, d.ticket
 FROM deliveries d WHERE d.id = ANY($1::uuid[])
 ORDER BY d.sequence, d.id
 RETURNING {_COLUMN_NAMES}

@@ -43,7 +43,7 @@ from runlane.integrations.model import (
 )
 from runlane.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.integrations.service import IntegrationIdentity, build_event
-from runlane.messages.model import EventSummary, Message
+from runlane.messages.model import DigestEntry, EventSummary, Message
 from runlane.messages.service import describe_events
 
 LEASE: Final = timedelta(seconds=60)
@@ -75,6 +75,7 @@ class ClaimedDelivery:
     refusals: int
     losses: int
     has_ticket: bool
+    entries: Sequence[DigestEntry] = ()
     text: Message = field(default_factory=Message)
 
     @property
@@ -158,7 +159,7 @@ SET attempts = attempts + 1, due_at = clock_timestamp() + $3::interval,
 FROM ({chosen}) AS c
 WHERE d.id = c.id
 RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.attempts, d.refusals,
-  d.losses, d.ticket IS NOT NULL AS has_ticket
+  d.losses, d.ticket IS NOT NULL AS has_ticket, d.entries
 """
 
 _CLAIM_UNORDERED: Final = _CLAIM.format(
@@ -274,7 +275,9 @@ async def claim_deliveries(
 
 def _summarize(ref: IntegrationRef, delivery: ClaimedDelivery) -> EventSummary:
     data = {"changes": delivery.body.get("changes"), **delivery.body.get("payload", {})}
-    return EventSummary(ref.workspace_id, delivery.type, delivery.subject, data, delivery.events)
+    return EventSummary(
+        ref.workspace_id, delivery.type, delivery.subject, data, delivery.events, delivery.entries
+    )
 
 
 async def finalize_attempts(

@@ -5,11 +5,13 @@ Titles and facts use the fields of an event's payload, and those that `service.p
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from string import Formatter
 from typing import Final
 from uuid import UUID
+
+from typing_extensions import TypedDict
 
 from runlane.core.names import CONSOLE_PATH
 from runlane.events import Severity
@@ -20,6 +22,8 @@ MAX_TITLE_VALUE: Final = 80
 MAX_VALUE: Final = 600
 MAX_FACTS: Final = 8
 """With these limits, a message fits Discord's 6,000 characters and the 28 KB of Teams."""
+MAX_DIGEST_ENTRIES: Final = 15
+"""This many titles fit Telegram's 4,096 characters."""
 
 TITLES: Final = {
     "vulnerability.detected": "{severity}: {finding} on {endpoint}",
@@ -71,6 +75,8 @@ TITLES: Final = {
     "dead_letter.redriven": "The {lane} lane retried a {event_type} event",
 }
 """Titles by event type or its longest prefix. `verb` is the last part of the type."""
+
+_RAISED_TITLE: Final = "{severity}, raised from {previous_severity}: {finding} on {endpoint}"
 
 _FACTS: Final = {
     "url": "URL",
@@ -142,6 +148,14 @@ _INVISIBLE: Final = re.compile(
 """Control, bidirectional and zero-width characters, which could disguise a value."""
 
 
+class DigestEntry(TypedDict):
+    """One of the findings that a digest lists."""
+
+    severity: str
+    title: str
+    subject: str
+
+
 @dataclass(frozen=True, slots=True)
 class EventSummary:
     """An event to describe. For a digest, it is the most severe of `count` events."""
@@ -151,6 +165,8 @@ class EventSummary:
     subject: str
     data: Mapping[str, object]
     count: int = 1
+    entries: Sequence[DigestEntry] = ()
+    """The worst findings of a digest, worst first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +185,7 @@ class Message:
 def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -> Message:
     """Word an event from `fields`: its payload, and the names and details that its ids stand for."""
     prefix = max((key for key in TITLES if f"{event.type}.".startswith(f"{key}.")), key=len, default="")
-    template = TITLES.get(prefix, "{type}")
+    template = _RAISED_TITLE if event.data.get("previous_severity") else TITLES.get(prefix, "{type}")
     used = {name for _, name, _, _ in Formatter().parse(template)}
     severity = get_severity(event.type, event.data)
     texts = {
@@ -183,10 +199,15 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
     words |= {"type": event.type, "verb": verb, "severity": severity.capitalize()}
     in_title = {text for name, text in texts.items() if name in used}
     facts = [(label, texts[name]) for name, label in _FACTS.items() if name in texts]
+    facts = [fact for fact in facts if fact[1] not in in_title][:MAX_FACTS]
+    if event.count > 1 and event.entries:
+        facts = [(f"#{number}", entry["title"]) for number, entry in enumerate(event.entries, 1)]
+        if unlisted := describe_unlisted(event.entries, event.count):
+            facts.insert(0, ("Not listed", unlisted))  # First, because a channel may cut a message's end.
     return Message(
         add_count(template.format_map(words), event.count),
         severity,
-        tuple(fact for fact in facts if fact[1] not in in_title)[:MAX_FACTS],
+        tuple(facts),
         base_url + CONSOLE_PATH + get_event_path(event),
     )
 
@@ -195,6 +216,12 @@ def add_count(title: str, count: int) -> str:
     """Return the title of a digest of `count` events, given the title of its most severe one."""
     suffix = f" (and {count - 1:,} more)" if count > 1 else ""
     return sanitize_text(title, MAX_TITLE - len(suffix)) + suffix
+
+
+def describe_unlisted(entries: Sequence[DigestEntry], count: int) -> str:
+    """Say which of a digest's `count` findings are missing from its `entries`. Return "" if none is."""
+    missing = count - len(entries)
+    return f"{missing:,} more, none above {entries[-1]['severity']}" if entries and missing else ""
 
 
 def get_subject_path(subject: str) -> str:

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Lookup of the names and details behind an event's ids.
 
 Events stay small, and only those that someone will read cost a lookup.
@@ -8,8 +9,10 @@ from typing import Any, Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.events import Envelope
+from runlane.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity
 from runlane.events.redaction.scrub import scrub_excerpt
-from runlane.messages.model import MAX_VALUE, EventSummary, Message, describe
+from runlane.messages.model import MAX_DIGEST_ENTRIES, MAX_VALUE, DigestEntry, EventSummary, Message, describe
 from runlane.tools.hosts import format_endpoint
 
 _LOOKUPS: Final = {
@@ -34,7 +37,6 @@ _BY_IDS: Final = """
 SELECT u.workspace_id, u.id, found.* FROM unnest($1::uuid[], $2::uuid[]) AS u (workspace_id, id)
 CROSS JOIN LATERAL ({} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
 """
-_ANNOUNCEMENTS: Final = ("vulnerability.detected", "vulnerability.reopened")
 _ADVICE: Final = ("evidence", "remediation", "description")
 
 
@@ -55,7 +57,7 @@ async def describe_events(
                 found.update(by_key.get(key, {}))
     messages = []
     for event, found in zip(events, details, strict=True):
-        omitted = () if has_advice and event.type in _ANNOUNCEMENTS else _ADVICE
+        omitted = () if has_advice and event.type in ANNOUNCEMENTS else _ADVICE
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
@@ -64,6 +66,40 @@ async def describe_events(
             fields.pop("run_targets", None)
         messages.append(describe(event, fields, base_url))
     return messages
+
+
+async def load_titles(conn: Connection, events: Sequence[Envelope]) -> dict[UUID, str]:
+    """Return the title of each event by its id. A repeated event is described once."""
+    unique = {each.id: EventSummary(each.workspace_id, each.type, each.subject, each.data) for each in events}
+    messages = await describe_events(conn, list(unique.values()), has_advice=False)
+    return {key: message.title for key, message in zip(unique, messages, strict=True)}
+
+
+async def load_entries(conn: Connection, digests: Sequence[Sequence[Envelope]]) -> list[list[DigestEntry]]:
+    """Given the events of each digest, return up to `MAX_DIGEST_ENTRIES` of its findings, worst first."""
+    worst = [
+        sorted(
+            (event for event in events if "vulnerability_id" in event.data),
+            key=lambda event: -SEVERITY_ORDER.index(get_severity(event.type, event.data)),
+        )[:MAX_DIGEST_ENTRIES]
+        for events in digests
+    ]
+    titles = await load_titles(conn, [event for events in worst for event in events])
+    return [
+        [
+            DigestEntry(severity=get_severity(e.type, e.data), title=titles[e.id], subject=e.subject)
+            for e in events
+        ]
+        for events in worst
+    ]
+
+
+def merge_entries_sql(stored: str, added: str) -> str:
+    """Build a SQL expression that keeps the worst entries of two JSON arrays of `DigestEntry`."""
+    return f"""to_jsonb(ARRAY(
+  SELECT entry FROM jsonb_array_elements({stored} || {added}) WITH ORDINALITY AS each (entry, ordinal)
+  ORDER BY array_position('{{{",".join(SEVERITY_ORDER)}}}', entry ->> 'severity') DESC, ordinal
+  LIMIT {MAX_DIGEST_ENTRIES}))"""
 
 
 def _get_id(event: EventSummary, kind: str) -> UUID | None:

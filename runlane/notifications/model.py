@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.events import EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
-from runlane.events.digests import DIGEST_THRESHOLD, get_severity, severities_from
+from runlane.events.digests import DIGEST_THRESHOLD, get_severity, is_always_individual, severities_from
 
 DEFAULT_RULE: Final = "default"
 DEFAULT_MIN_SEVERITY: Final = Severity.MEDIUM
@@ -159,7 +159,10 @@ def digest_key(event: BusEvent) -> str:
     """Return the key that groups similar events, so that they can share one digest.
 
     Events get the same key if they have the same type, scan run and cause, such as the cancellation of a run.
+    An event that is never part of a digest gets "".
     """
+    if is_always_individual(event.envelope.type, event.envelope.data):
+        return ""
     return f"{event.envelope.type}/{event.envelope.data.get('run_id') or ''}/{get_cause(event) or ''}"
 
 
@@ -184,7 +187,7 @@ def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int]
     for index, event in enumerate(events):
         key = (event.envelope.workspace_id, digest_key(event))
         counts[key] += 1
-        if counts[key] <= (1 if get_cause(event) else DIGEST_THRESHOLD + 1):
+        if not key[1] or counts[key] <= (1 if get_cause(event) else DIGEST_THRESHOLD + 1):
             rows += sizes.get(event.envelope.workspace_id, 0)
         if index and rows > max_rows:
             return index

@@ -32,8 +32,8 @@ from runlane.events.digests import (
     severities_from,
 )
 from runlane.events.payloads.delivery import NotificationPayload
-from runlane.messages.model import EventSummary, add_count
-from runlane.messages.service import describe_events
+from runlane.messages.model import DigestEntry, add_count, describe_unlisted
+from runlane.messages.service import load_entries, load_titles, merge_entries_sql
 from runlane.notifications.model import (
     BULK_DIGEST_IDLE,
     DEFAULT_MIN_SEVERITY,
@@ -74,6 +74,7 @@ class NotificationRow:
     is_digest: bool
     events: int
     event_ids: list[UUID]
+    entries: list[DigestEntry]
     occurred_at: datetime
     created_at: datetime
     updated_at: datetime
@@ -82,6 +83,10 @@ class NotificationRow:
     @property
     def text(self) -> str:
         return add_count(self.title, self.events)
+
+    @property
+    def unlisted(self) -> str:
+        return describe_unlisted(self.entries, self.events)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,18 +166,18 @@ ORDER BY u.ordinal
 
 _INSERT: Final = """
 INSERT INTO notifications (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                           digest_key, is_digest, events, event_ids, occurred_at, title)
+                           digest_key, is_digest, events, event_ids, occurred_at, title, entries)
 SELECT u.workspace_id, u.recipient, u.type, u.severity, u.subject, u.run_id, u.target_id, u.data::jsonb,
-       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title
+       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title, u.entries::jsonb
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::uuid[], $7::uuid[], $8::text[],
-            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[], $14::text[])
+            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[], $14::text[], $15::text[])
   WITH ORDINALITY AS u (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                        digest_key, is_digest, events, event_ids, occurred_at, title, ordinal)
+                        digest_key, is_digest, events, event_ids, occurred_at, title, entries, ordinal)
 ORDER BY u.ordinal
 RETURNING id, workspace_id, type
 """
 
-_EXTEND_DIGESTS: Final = """
+_EXTEND_DIGESTS: Final = f"""
 UPDATE notifications n SET
   seq = nextval('notifications_seq'), events = n.events + u.events, updated_at = clock_timestamp(),
   event_ids = (n.event_ids || u.event_ids::uuid[])[1:$6],
@@ -181,9 +186,10 @@ UPDATE notifications n SET
                   THEN u.severity ELSE n.severity END,
   title = CASE WHEN array_position($7, u.severity) > array_position($7, n.severity)
                THEN u.title ELSE n.title END,
+  entries = {merge_entries_sql("n.entries", "u.entries::jsonb")},
   read_at = NULL
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $8::text[])
-  AS u (id, events, event_ids, severity, occurred_at, title)
+FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $8::text[], $9::text[])
+  AS u (id, events, event_ids, severity, occurred_at, title, entries)
 WHERE n.id = u.id
 """
 
@@ -351,6 +357,7 @@ async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_Route
     for (group, items), (recent, digest_id) in zip(groups.items(), states, strict=True):
         is_bulk = get_cause(items[0].event) is not None
         split = count_individual(len(items), recent, is_digest_open=digest_id is not None, is_bulk=is_bulk)
+        split = split if group.digest_key else len(items)
         drafts += [_Draft(group, [item], is_digest=False) for item in items[:split]]
         rest = _Draft(group, items[split:])
         if digest_id is not None:
@@ -362,18 +369,17 @@ async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_Route
             (key, len(rest.items), rest.event_ids, rest.most_severe.facts.severity, rest.items[-1].event.time)
             for key, rest in additions.items()
         ]
-        titles = await _load_titles(conn, list(additions.values()))
-        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER, titles)
+        texts = await _load_texts(conn, list(additions.values()))
+        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER, *texts)
     await _insert_drafts(conn, drafts)
 
 
-async def _load_titles(conn: Connection, drafts: Sequence[_Draft]) -> list[str]:
-    """Return each draft's title. An event is described once, however many recipients it has."""
+async def _load_texts(conn: Connection, drafts: Sequence[_Draft]) -> tuple[list[str], list[str]]:
+    """Return the drafts' titles, and their entries as JSON."""
     events = [draft.most_severe.event.envelope for draft in drafts]
-    unique = {each.id: EventSummary(each.workspace_id, each.type, each.subject, each.data) for each in events}
-    messages = await describe_events(conn, list(unique.values()), has_advice=False)
-    by_id = dict(zip(unique, messages, strict=True))
-    return [by_id[event.id].title for event in events]
+    titles = await load_titles(conn, events)
+    folded = [[item.event.envelope for item in draft.items] if draft.is_digest else [] for draft in drafts]
+    return [titles[event.id] for event in events], list(map(encode_json, await load_entries(conn, folded)))
 
 
 async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
@@ -393,7 +399,7 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
         [len(draft.items) for draft in drafts],
         [draft.event_ids for draft in drafts],
         [draft.items[-1].event.time for draft in drafts],
-        await _load_titles(conn, drafts),
+        *await _load_texts(conn, drafts),
     )
     created = [
         envelope(

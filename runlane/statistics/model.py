@@ -139,7 +139,7 @@ def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
     by_time = Counter(
         (event.envelope.workspace_id, event.time, _counter_name(event.envelope))
         for event in events
-        if event.envelope.type in EVENT_COUNTERS
+        if event.envelope.type in EVENT_COUNTERS and not event.envelope.data.get("previous_severity")
     )
     counts: Counter[CounterKey] = Counter()
     for (workspace_id, time, metric), count in by_time.items():

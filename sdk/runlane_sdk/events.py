@@ -375,6 +375,7 @@ class VulnerabilityDetected(EventPayload):
     severity: str
     url: str | None = None
     run_id: UUID | None = None
+    previous_severity: str | None = None
 
 
 class VulnerabilityReopened(EventPayload):

@@ -5,7 +5,7 @@ from typing import Literal
 
 import pydantic
 
-from api.console.components import Column, Filters, Link, Pager, Severity, Status, Table, View
+from api.console.components import Column, Filters, Lines, Link, Pager, Severity, Status, Table, View
 from api.console.formatting import humanize, plural
 from api.console.forms import IDS, Field, Form, get_selection
 from api.console.routing import Context, action, page
@@ -13,7 +13,7 @@ from api.notifications import routes as rest
 from api.notifications.schemas import EventType, InboxQuery, MarkRequest, Notification
 from api.schemas import RequestModel
 from runlane import events
-from runlane.messages.model import EventSummary, get_event_path
+from runlane.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.notifications import rules
 from runlane.notifications.model import Preferences, may_notify
 from runlane.workspaces.api_keys import Scope
@@ -24,9 +24,12 @@ class PreferencesForm(RequestModel):
     muted_types: list[EventType] = pydantic.Field(default_factory=list, max_length=50)
 
 
-def _link(context: Context, row: Notification) -> Link:
+def _link(context: Context, row: Notification) -> Lines:
     event = EventSummary(context.access.workspace_id, row.type, row.subject, row.data, row.events)
-    return Link(row.text, get_event_path(event))
+    link = Link(row.text, get_event_path(event))
+    entries = [Link(each["title"], get_subject_path(each["subject"])) for each in row.entries]
+    unlisted = [Link(row.unlisted, link.path)] if row.unlisted else []
+    return Lines(link, entries + unlisted if row.events > 1 else None)
 
 
 @page("/notifications", Scope.NOTIFICATIONS_READ, "Notifications")

@@ -43,7 +43,7 @@ def list_notifications(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List your notifications, newest first."""
+    """List your notifications, newest first. With --json, a digest lists its worst findings."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), {"unread": str(unread).lower()})
 
 

@@ -71,6 +71,7 @@ notifications = table(
     required("is_digest", sa.Boolean),
     required("events", sa.Integer),
     required("event_ids", ARRAY(sa.Uuid)),  # The first events of a digest.
+    required("entries", JSONB, default="'[]'"),  # The worst findings of a digest.
     required("occurred_at", Timestamp),  # Time of the newest event.
     created_at(),
     required("updated_at", Timestamp, default=NOW),

@@ -172,6 +172,7 @@ vulnerabilities = table(
     required("name", sa.Text),
     required("severity", sa.Text),  # As reported by the tool or advisory.
     nullable("severity_override", sa.Text),
+    nullable("last_open_severity", sa.Text),  # The severity with which a user closed the finding.
     required(
         "effective_severity", sa.Text, sa.Computed("coalesce(severity_override, severity)", persisted=True)
     ),

@@ -75,6 +75,7 @@ deliveries = table(
     required("body", JSONB),
     nullable("digest", sa.Text),  # Digest key: event type, run, window and integration version.
     required("events", sa.Integer, default="1"),
+    required("entries", JSONB, default="'[]'"),  # The worst findings of a digest.
     required("state", sa.Text, default="'pending'"),
     required("attempts", sa.Integer, default="0"),
     required("refusals", sa.Integer, default="0"),
@@ -116,14 +117,15 @@ delivery_attempts = table(
     tenant_fk("delivery_id", "deliveries", ondelete="CASCADE"),
 )
 
-# A count of recent events of one type and run. Above a threshold they become a digest.
+# A count of the recent events for one chat, of one type and run. Above a threshold they become a digest.
 delivery_windows = table(
     "delivery_windows",
     workspace_id(),
+    required("integration_id", sa.Uuid),
     required("type", sa.Text),
     nullable("run_id", sa.Uuid),
     required("started_at", Timestamp),
     required("events", sa.Integer),
-    unique("workspace_id", "type", "run_id", nulls_equal=True),
+    unique("workspace_id", "integration_id", "type", "run_id", nulls_equal=True),
     index("delivery_windows_started", "started_at"),
 )

@@ -193,7 +193,10 @@ class AssetTechnologyRemoved(Payload):
 
 
 class VulnerabilityDetected(Payload):
-    """A scan detected a new finding. The event has the same severity as the finding."""
+    """A finding is new, or an open one has become more severe. The event has the finding's severity.
+
+    `previous_severity` is set if a scan, an import or a user raised the severity.
+    """
 
     vulnerability_id: UUID
     asset_id: UUID
@@ -201,3 +204,4 @@ class VulnerabilityDetected(Payload):
     severity: FindingSeverity
     url: Text | None
     run_id: UUID | None = None
+    previous_severity: FindingSeverity | None = None

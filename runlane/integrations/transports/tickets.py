@@ -103,7 +103,7 @@ class Tracker(Protocol):
         """Return whether an earlier delivery attempt added the comment about this event."""
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """Add a comment that the finding has reappeared or was triaged."""
+        """Add a comment that the finding has reappeared, has become more severe or was triaged."""
 
     async def reopen(self, ticket: Ticket) -> None:
         """Reopen a closed ticket."""
@@ -221,11 +221,13 @@ async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: Tick
     if ticket is None:
         return await tracker.open(finding) if message.type in {DETECTED, REOPENED} else None
     # Comment first: an attempt that stops between the two steps is then retried as a whole.
-    if message.type in {REOPENED, TRIAGED} and not await tracker.has_comment(ticket, finding):
+    payload = message.body.get("payload")
+    is_raised = isinstance(payload, Mapping) and bool(payload.get("previous_severity")) and not ticket.is_new
+    if (is_raised or message.type in {REOPENED, TRIAGED}) and not await tracker.has_comment(ticket, finding):
         await tracker.comment(ticket, finding)
     effect = get_triage_effect(message.type, message.body)
     if ticket.is_open and (message.type == RESOLVED or effect == "close"):
         await tracker.close(ticket)
-    if not ticket.is_open and (message.type == REOPENED or effect == "reopen"):
+    if not ticket.is_open and (is_raised or message.type == REOPENED or effect == "reopen"):
         await tracker.reopen(ticket)
     return ticket

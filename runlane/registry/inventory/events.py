@@ -266,6 +266,17 @@ def vulnerability_detected(
     return _event(EVENT_CATALOG.vulnerability.detected, payload, job.workspace_id, subject, job.run_id)
 
 
+def vulnerability_raised(row: Record, run_id: UUID) -> Envelope:
+    """Build the event that announces an open finding again, because its severity has risen."""
+    payload = VulnerabilityDetected(
+        **{name: row[name] for name in ("asset_id", "check_id", "severity", "previous_severity", "url")},
+        vulnerability_id=row["id"],
+        run_id=run_id,
+    )
+    subject, ordinal = names.vulnerability_subject(row["id"]), (run_id, row["at"], row["severity"])
+    return _event(EVENT_CATALOG.vulnerability.detected, payload, row["workspace_id"], subject, *ordinal)
+
+
 def vulnerability_reopened(row: FindingChange, run_id: UUID) -> Envelope:
     return _finding_event(EVENT_CATALOG.vulnerability.reopened, row, run_id)
 

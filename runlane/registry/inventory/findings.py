@@ -105,7 +105,8 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
   {entry_presence_sql("v", "resolved_at")}
 RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, v.fingerprint,
-          v.last_seen AS at,
+          v.last_seen AS at, v.url, old.effective_severity AS previous_severity,
+          v.{IS_OPEN} AND v.severity_rank > old.severity_rank AS is_raised,
           old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 """
 
@@ -237,6 +238,8 @@ async def _upsert(
                 tracker.events.append(
                     events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
                 )
+            elif row["is_raised"]:
+                tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
 
     tracker.defer(build_events)
     return {row["fingerprint"]: row["id"] for row in rows}

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any, Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Date, cast, func, select, update
+from sqlalchemy import Date, case, cast, func, select, update
 
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -20,14 +20,16 @@ from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Page, PageRequest, fetch_page
-from runlane.db.tables import finding_activity, members, vulnerabilities
+from runlane.db.tables import finding_activity, members, service_coverage, vulnerabilities
 from runlane.events import EVENT_CATALOG, Envelope, envelope, scrub_text
 from runlane.events.payloads.inventory import (
     VulnerabilitiesUpdated,
     VulnerabilityChanged,
+    VulnerabilityDetected,
     VulnerabilityStatusUpdated,
     VulnerabilityUpdated,
 )
+from runlane.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
 """Maximum number of IDs in one triage request."""
@@ -60,6 +62,11 @@ ASSIGNEE: Final = (
     )
     .scalar_subquery()
 )
+_LAST_OPEN_SEVERITY: Final = case(
+    (vulnerabilities.c.status.in_(OPEN_STATUSES), vulnerabilities.c.effective_severity),
+    else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
+)
+"""A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
 
 
 class FindingChanges(TypedDict, total=False):
@@ -130,8 +137,13 @@ async def update_findings(
     differences = {row["id"]: _compare(row, wanted, reason) for row in rows}
     if changed := [key for key, difference in differences.items() if difference]:
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
-        await query.execute(conn, statement.values(values))
+        await query.execute(conn, statement.values(values | {"last_open_severity": _LAST_OPEN_SEVERITY}))
     entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
+    for row, difference in entries:
+        if row["upgrade"] and _is_raised(row, difference):  # Only exposures that alerted report their end.
+            own = update(service_coverage).filter_by(workspace_id=workspace_id, service_id=row["service_id"])
+            alerted_ids = func.array_append(service_coverage.c.alerted_ids, row["id"])
+            await query.execute(conn, own.values(alerted_ids=alerted_ids))
     text = "\n".join(filter(None, (reason, comment))) or None
     await conn.execute(
         _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
@@ -217,6 +229,7 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     statement = (
         select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
         .add_columns(v.status, v.accepted_until, v.due_on, v.severity_override)
+        .add_columns(v.url, v.upgrade, v.service_id, _LAST_OPEN_SEVERITY.label("previous_severity"))
         .where(*conditions)
         .order_by(v.workspace_id, v.fingerprint)
     )
@@ -272,6 +285,13 @@ def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
     }
 
 
+def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
+    """Return whether the changes leave a finding open, and more severe than it last was while open."""
+    after, rank = dict(row) | dict(changes), list(RecordSeverity).index
+    severity = _identify(after)["severity"]
+    return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
+
+
 def _build_events(
     workspace_id: UUID,
     entries: Sequence[tuple[Record, dict[str, Any]]],
@@ -295,6 +315,10 @@ def _build_events(
             statuses.append(status)
             moved = VulnerabilityStatusUpdated(**finding, before=row["status"], after=status, reason=reason)
             yield envelope(leaves.status.updated, moved, **about)
+        if _is_raised(row, changes):
+            others.pop("severity_override", None)
+            details = {name: row[name] for name in ("url", "previous_severity")}
+            yield envelope(leaves.detected, VulnerabilityDetected(**finding, **details), **about)
         if others or comment:
             updated = VulnerabilityUpdated(**finding, changes=_describe(others), comment=comment)
             yield envelope(leaves.updated, updated, **about)

@@ -1,7 +1,9 @@
 """Digests, which combine many events of one type and run into one chat message."""
 
+from collections import Counter
 from uuid import UUID, uuid4
 
+import orjson
 import pytest
 
 from runlane.bus.audit import AuditContext
@@ -51,7 +53,7 @@ async def test_each_run_has_its_own_digest_showing_its_most_severe_finding(
 ) -> None:
     hook, runs = await delivery_harness.add_chat(UNREACHABLE_URL), (uuid4(), uuid4())
     followed: dict[UUID, tuple[FindingSeverity, ...]] = {
-        runs[0]: ("low", "critical", "medium"),
+        runs[0]: ("low", "high", "medium"),
         runs[1]: ("medium", "low"),
     }
     for run_id, severities in followed.items():
@@ -71,8 +73,59 @@ async def test_each_run_has_its_own_digest_showing_its_most_severe_finding(
         hook,
     )
     assert [tuple(row) for row in rows] == [
-        (30, "critical", "critical", str(runs[0]), True),
+        (30, "high", "high", str(runs[0]), True),
         (20, "medium", "medium", str(runs[1]), True),
+    ]
+
+
+async def test_critical_findings_are_never_folded(delivery_harness: DeliveryHarness, pool: Pool) -> None:
+    hook, run_id = await delivery_harness.add_chat(UNREACHABLE_URL), uuid4()
+    severities: list[FindingSeverity] = ["critical", "high"]
+
+    await delivery_harness.enqueue(
+        *(detected(delivery_harness.workspace_id, run_id, severity) for severity in severities * 50)
+    )
+
+    rows = await pool.fetch("SELECT severity, events FROM deliveries WHERE integration_id = $1", hook)
+    assert Counter(map(tuple, rows)) == {("critical", 1): 50, ("high", 1): 20, ("high", 30): 1}
+
+
+async def test_only_the_events_that_a_chat_receives_count(
+    delivery_harness: DeliveryHarness, pool: Pool
+) -> None:
+    await delivery_harness.add_chat(UNREACHABLE_URL)
+    urgent, run_id = await delivery_harness.add_chat(UNREACHABLE_URL), uuid4()
+    await pool.execute("UPDATE integrations SET min_severity = 'high' WHERE id = $1", urgent)
+    severities: list[FindingSeverity] = ["low", "medium", "high"]
+
+    await delivery_harness.enqueue(
+        *(detected(delivery_harness.workspace_id, run_id, each) for each in severities * DIGEST_THRESHOLD)
+    )
+
+    rows = await pool.fetch("SELECT digest FROM deliveries WHERE integration_id = $1", urgent)
+    assert [row["digest"] for row in rows] == [None] * DIGEST_THRESHOLD
+
+
+async def test_digest_lists_its_worst_findings_and_counts_the_rest(
+    delivery_harness: DeliveryHarness, pool: Pool
+) -> None:
+    batches: list[list[FindingSeverity]] = [["low"] * 50, ["medium", "low", "high"], ["high", "info"]]
+    async with receiver(respond_with(200)) as server:
+        hook, run_id = await delivery_harness.add_chat(server.url), uuid4()
+        for batch in batches:
+            await delivery_harness.enqueue(
+                *(detected(delivery_harness.workspace_id, run_id, severity) for severity in batch)
+            )
+        await pool.execute("DELETE FROM deliveries WHERE digest IS NULL")
+        await delivery_harness.make_due(hook)
+        await delivery_harness.deliver(hook)
+
+    [request] = server.received
+    _, unlisted, *listed, _ = (block["text"]["text"] for block in orjson.loads(request.body)["blocks"])
+    assert unlisted == "Not listed: 20 more, none above low"
+    assert listed == [
+        f"#{number}: {severity}: git-exposed on a deleted host"
+        for number, severity in enumerate(["High", "High", "Medium", *["Low"] * 12], 1)
     ]
 
 

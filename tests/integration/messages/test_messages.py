@@ -129,13 +129,13 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         "Evidence: +PONG password=***",
         "Fix: Set requirepass.",
     ]
-    assert foreign.title == "Critical: some-check_id on a deleted host"
+    assert foreign.title == "High: some-check_id on a deleted host"
 
 
 async def test_inbox_digest_names_its_most_severe_event(api: ApiHarness, caller: Caller) -> None:
-    await notify(api.pool, [detected(caller.workspace_id) for _ in range(22)])
-    await notify(api.pool, [detected(caller.workspace_id, severity="critical")])
-    await notify(api.pool, [detected(caller.workspace_id)])
+    await notify(api.pool, [detected(caller.workspace_id, severity="medium") for _ in range(22)])
+    await notify(api.pool, [detected(caller.workspace_id, severity="high")])
+    await notify(api.pool, [detected(caller.workspace_id, severity="medium")])
 
     rows = (await caller.http.get("/v1/notifications")).json()["items"]
-    assert rows[0]["text"] == "Critical: git-exposed on a deleted host (and 3 more)"
+    assert rows[0]["text"] == "High: git-exposed on a deleted host (and 3 more)"

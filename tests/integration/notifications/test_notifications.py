@@ -212,15 +212,29 @@ async def test_each_run_has_its_own_digest_with_its_highest_severity(
     runs = (uuid4(), uuid4())
     for run_id in runs:
         await notify(pool, [detected(workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD + 5)])
-    await notify(
-        pool, [detected(workspace_id, runs[0], "critical"), detected(workspace_id, runs[1], "medium")]
-    )
+    await notify(pool, [detected(workspace_id, runs[0], "high"), detected(workspace_id, runs[1], "medium")])
 
     digests = [row for row in await read_inbox(pool, "ann") if row["is_digest"]]
     assert [(row["run_id"], row["events"], row["severity"]) for row in digests] == [
-        (runs[0], 6, "critical"),
+        (runs[0], 6, "high"),
         (runs[1], 6, "medium"),
     ]
+
+
+async def test_digest_lists_its_findings_and_leaves_critical_ones_alone(
+    pool: Pool, settings: Settings, workspace_id: UUID
+) -> None:
+    await add_key(pool, settings, workspace_id, "ann")
+    run_id = uuid4()
+    await notify(pool, [detected(workspace_id, run_id, "medium") for _ in range(2 * DIGEST_THRESHOLD)])
+    high = detected(workspace_id, run_id, "high")
+    await notify(pool, [*(detected(workspace_id, run_id, "critical") for _ in range(30)), high])
+
+    rows = await read_inbox(pool, "ann")
+    assert [row["events"] for row in rows if row["severity"] == "critical"] == [1] * 30
+    [digest] = [row for row in rows if row["is_digest"]]
+    assert [entry["severity"] for entry in digest["entries"]] == ["high", *["medium"] * 14]
+    assert (digest["events"], digest["entries"][0]["subject"]) == (DIGEST_THRESHOLD + 1, high.subject)
 
 
 async def test_digest_becomes_unread_when_it_grows(

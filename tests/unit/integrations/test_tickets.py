@@ -97,6 +97,15 @@ async def test_one_ticket_follows_the_lifecycle_of_a_finding(kind: IntegrationKi
 
 
 @pytest.mark.parametrize("kind", KINDS)
+async def test_raised_severity_creates_the_ticket_or_comments_once(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        for number, previous in [(1, "low"), (1, "low"), (2, "high"), (2, "high")]:
+            await harness.send(DETECTED, number, previous_severity=previous)
+
+        assert harness.tracker.changes == ["create", "comment"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("lost", ["create", "comment", "open", "closed"])
 async def test_retry_after_a_lost_response_repeats_no_change(kind: IntegrationKind, lost: str) -> None:
     async with open_tracker(kind) as harness:
