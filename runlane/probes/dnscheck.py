@@ -18,7 +18,6 @@ from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
-from runlane.tools.outcomes import JobReason
 
 MAX_ALIASES: Final = 16
 
@@ -43,19 +42,26 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     egress.check_exclusions(host)
     checks = job.options.checks("dnscheck")
     results: CheckResults = {}
-    reason = note = None
-    try:
+
+    async def check_alias() -> None:
         chain = await _find_dangling_alias(resolver, host)
         evidence = f"{' -> '.join(chain)} (NXDOMAIN)" if chain else None
         is_claimable = chain is not None and await _is_claimable(resolver, chain[-1])
         results["dangling-cname"] = evidence if is_claimable else None
         results["stale-cname"] = None if is_claimable else evidence
+
+    async def check_transfer() -> None:
         if any(check.id == "open-zone-transfer" for check in checks):
             results["open-zone-transfer"] = await _find_open_transfer(egress, resolver, host)
-    except DnsLookupError as error:
-        reason, note = JobReason.INCOMPLETE, str(error)
+
+    for check_id, run in (("dangling-cname", check_alias), ("open-zone-transfer", check_transfer)):
+        with job.omissions.isolate(check_id):
+            try:
+                await run()
+            except DnsLookupError as error:
+                job.omissions.add(str(error))
     coverage = await emit_findings(checks, results, {"host": host}, emit)
-    return ProbeResult(reachable=bool(results), coverage=coverage, reason=reason, error=note)
+    return ProbeResult(reachable=bool(results), coverage=coverage)
 
 
 async def _find_dangling_alias(resolver: Resolver, host: str) -> list[str] | None:
@@ -88,7 +94,7 @@ def _public_suffixes() -> PublicSuffixList:
 async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> str | None:
     if not await resolver.records(zone, "NS"):
         return None
-    transfers = await request_transfers(egress, resolver, zone, max_records=2)
+    transfers = await request_transfers(egress, resolver, zone)
     if accepting := [server for server, copy in transfers.items() if copy.has_records]:
         return f"AXFR of {zone} is accepted by {', '.join(accepting)}."
     if not transfers:

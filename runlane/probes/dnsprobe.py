@@ -24,7 +24,7 @@ from runlane.probes.wildcards import Records, Wildcard, detect_wildcard, flatten
 from runlane.tools import TOOLS
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 from runlane.tools.outcomes import JobReason
-from runlane.tools.records import RECORD_TYPES
+from runlane.tools.records import MAX_DNS_VALUES, MAX_KNOWN_NAMES, RECORD_TYPES
 
 _WORD_LIST: Final = """
 account accounts ad admin alpha analytics android api api1 api2 app apps assets atlas auth autodiscover
@@ -57,7 +57,9 @@ _MAX_HIT_RATE: Final = 0.5
 """If a larger share of the default words resolves, the zone is assumed to have an undetected wildcard."""
 
 _ADDRESS_KINDS: Final = frozenset({"ip", "cidr"})
-_MAX_SERVERS: Final = 16
+_MAX_SERVERS: Final = 64
+_SAMPLE_RECORDS: Final = 100
+"""The records that are read to learn whether a server allows zone transfers."""
 _DNS_PORT: Final = 53
 _MAX_NAME_LENGTH: Final = 253
 _QUERY_SHARE_OF_TIMEOUT: Final = 0.8
@@ -81,20 +83,18 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         await scan.resolve_apex()
     else:
         coverage = {"zone": zone, "method": await scan.run(words)}
-    reason, note = JobReason.INCOMPLETE if scan.problem else None, scan.problem
-    if not scan.problem and not scan.has_names:
-        reason, note = JobReason.UNRESOLVED, f"{zone} did not resolve. Check the spelling and the DNS server."
-    return ProbeResult(
-        complete=not scan.problem, reachable=True, coverage=coverage, reason=reason, error=note
-    )
+    result = ProbeResult(complete=scan.is_complete, reachable=True, coverage=coverage)
+    if scan.is_complete and not scan.has_names:
+        result.reason = JobReason.UNRESOLVED
+        result.error = f"{zone} did not resolve. Check the spelling and the DNS server."
+    return result
 
 
-async def request_transfers(
-    egress: Egress, resolver: Resolver, zone: str, max_records: int = MAX_TRANSFER_RECORDS
-) -> dict[str, ZoneTransfer]:
+async def request_transfers(egress: Egress, resolver: Resolver, zone: str) -> dict[str, ZoneTransfer]:
     """Request a DNS zone transfer from the configured DNS server and from each of the zone's name servers.
 
-    Returns each server's answer. Servers that the job may not contact are omitted.
+    Returns the start of each server's answer. Servers that the job may not contact are omitted, and those
+    beyond the limit count as silent.
 
     Raises:
         DnsLookupError: The NS lookup failed.
@@ -112,18 +112,21 @@ async def request_transfers(
 
     async def request(address: str, port: int) -> None:
         try:
-            copy = await transfer_zone(await egress.connect(address, port), zone, max_records)
+            copy = await transfer_zone(await egress.connect(address, port), zone, _SAMPLE_RECORDS)
         except EgressDenied:
             return
         except OSError as error:
             if error.errno in NO_ROUTE_ERRNOS and ":" in address:
                 return  # The worker has no IPv6 connectivity.
             copy = ZoneTransfer(zone, is_refused=isinstance(error, ConnectionError))
+        copy.server = address, port
         transfers[f"{address} port {port}"] = copy
 
     hosts = await resolver.records(zone, "NS") or ()
     await asyncio.gather(*(resolve(host.removesuffix(".")) for host in hosts[:_MAX_SERVERS]))
     await asyncio.gather(*(request(*server) for server in list(dict.fromkeys(servers))[:_MAX_SERVERS]))
+    if max(len(hosts), len(set(servers))) > _MAX_SERVERS:
+        transfers[f"the servers after the first {_MAX_SERVERS}, which were not asked"] = ZoneTransfer(zone)
     return dict(sorted(transfers.items()))
 
 
@@ -131,7 +134,8 @@ class _ZoneScan:
     """The search for subdomains of one domain. Each name is reported at most once."""
 
     def __init__(self, zone: str, job: ProbeJob, emit: Emit) -> None:
-        self.problem: str | None = None
+        self.is_complete = True
+        self._omissions = job.omissions
         self.has_names = False
         self._zone = zone
         self._known = {name for name in job.target.known_names if is_under(name, zone)}
@@ -152,6 +156,10 @@ class _ZoneScan:
             await self._report_copy(copy)
             if copy.is_complete:
                 return ["axfr"]
+        if len(self._known) >= MAX_KNOWN_NAMES:
+            self._omissions.add(
+                f"A scan resolves at most {MAX_KNOWN_NAMES} known names again. Scan again for the others."
+            )
         # A known name that now matches the wildcard may still exist, so it is kept with its new records.
         await self._scan_names([self._zone, *self._known])
         await self._scan_names(await self._guess_names(words))
@@ -161,14 +169,40 @@ class _ZoneScan:
         """Report only the domain itself."""
         await self._report(self._zone, await self._lookup(self._zone, RECORD_TYPES))
 
+    def _omit(self, note: str, *subjects: object) -> None:
+        """Record an omission after which the absence of a name proves nothing."""
+        self.is_complete = False
+        self._omissions.add(note, *subjects)
+
     async def _copy_zone(self) -> ZoneTransfer | None:
+        """Read the zone from one server after another, until a copy is complete. Return the best copy."""
         try:
             transfers = await request_transfers(self._egress, self._resolver, self._zone)
         except DnsLookupError as error:
-            self.problem = str(error)
+            self._omit(str(error))
             return None
-        copies = (copy for copy in transfers.values() if copy.has_records)
-        return max(copies, key=lambda copy: (copy.is_complete, len(copy.names)), default=None)
+        samples = [copy for copy in transfers.values() if copy.has_records]
+        if not samples:
+            return None
+        best = max(samples, key=_rank_copy)
+        deadline = (time.monotonic() + self._deadline) / 2  # The other half is for reporting and guessing.
+        for sample in samples:
+            if not best.is_complete and sample.server and (left_s := deadline - time.monotonic()) > 0:
+                with suppress(OSError):
+                    sock = await self._egress.connect(*sample.server)
+                    copy = await transfer_zone(sock, self._zone, MAX_TRANSFER_RECORDS, left_s)
+                    best = max(best, copy, key=_rank_copy)
+        if not best.is_complete:
+            self._omit(
+                f"The zone transfer broke off or reached a limit after {len(best.names)} names. "
+                "Scan again, or add the other names as targets."
+            )
+        if best.has_unreadable_records:
+            self._omit("The zone transfer has records that could not be read. Check the zone file.")
+        if best.unusable_names:
+            note = "Wildcards and invalid host names are not scanned. Add a valid name as a target."
+            self._omissions.add(note, *sorted(best.unusable_names))
+        return best
 
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
@@ -202,7 +236,7 @@ class _ZoneScan:
             if records and not await self._is_wildcard(name, records)
         }
         if words == DEFAULT_WORDS and len(hits) > len(words) * _MAX_HIT_RATE:
-            self.problem = f"{len(hits)} of {len(words)} guessed names resolve, which indicates a wildcard."
+            self._omit(f"{len(hits)} of {len(words)} guessed names resolve, which indicates a wildcard.")
             counts = Counter(hits.values())
             unique = [name for name, values in hits.items() if counts[values] == 1]
             return [f"www.{self._zone}", *(unique if len(unique) < len(hits) * _MAX_HIT_RATE else ())]
@@ -219,7 +253,7 @@ class _ZoneScan:
         if parent not in self._wildcards:
             self._wildcards[parent] = await detect_wildcard(parent, self._query)
             if self._wildcards[parent].is_unbounded:
-                self.problem = f"The answers for *.{parent} vary too much to distinguish real names."
+                self._omit(f"The answers for *.{parent} vary too much to distinguish real names.")
         return self._wildcards[parent]
 
     async def _scan_names(self, names: Iterable[str]) -> None:
@@ -244,7 +278,7 @@ class _ZoneScan:
         unique = dict.fromkeys(names)
         pending = [name for name in unique if name not in self._answers]
         if len(self._answers) + len(pending) > MAX_NAMES:
-            self.problem = f"Only the first {MAX_NAMES} names were queried."
+            self._omit(f"Only the first {MAX_NAMES} names were queried. Add subdomains as targets.")
             pending = pending[: MAX_NAMES - len(self._answers)]
         self._answers |= zip(pending, await asyncio.gather(*map(self._query, pending)), strict=True)
         return {name: records for name in unique if (records := self._answers.get(name)) is not None}
@@ -255,13 +289,15 @@ class _ZoneScan:
             return {}
         async with self._slots:
             if time.monotonic() > self._deadline:
-                self.problem = "The DNS server was too slow to look up all names before the job's timeout."
+                self._omit("The DNS server was too slow to look up all names before the job's timeout.")
                 return None
-            try:
-                return await self._lookup(name, kinds)
-            except DnsLookupError as error:
-                self.problem = str(error)
-                return None
+            with self._omissions.isolate(name):
+                try:
+                    return await self._lookup(name, kinds)
+                except DnsLookupError as error:
+                    self._omit(str(error))
+            self.is_complete = False
+            return None
 
     async def _lookup(self, name: str, kinds: Sequence[str]) -> Records:
         """Look up a name's DNS records. The result is empty if the name does not exist or has no records."""
@@ -271,7 +307,7 @@ class _ZoneScan:
                 values = await self._resolver.records(name, kind)
             except DnsLookupError as error:
                 if records:
-                    self.problem = str(error)
+                    self._omit(str(error))
                     break
                 # A failure may concern only the target of an alias.
                 if not isinstance(error, DnsTimeout) and (
@@ -290,9 +326,16 @@ class _ZoneScan:
         if records:
             self.has_names = True
             stored = {kind: sorted(records[kind]) for kind in RECORD_TYPES if records.get(kind)}
+            if any(len(values) > MAX_DNS_VALUES for values in stored.values()):
+                note = f"Only {MAX_DNS_VALUES} records per type are stored. Add other addresses as targets."
+                self._omissions.add(note, name)
             await self._emit({"name": name, "records": stored})
         elif name in self._known:
             await self._emit({"name": name, "absent": True})
+
+
+def _rank_copy(copy: ZoneTransfer) -> tuple[bool, int]:
+    return copy.is_complete, len(copy.names)
 
 
 def _target_name(value: str) -> str | None:

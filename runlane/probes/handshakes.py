@@ -117,6 +117,8 @@ async def offer_version(
 
 
 async def _receive(sock: socket.socket, received_bytes: int) -> bytes:
+    # `sock_recv` does not yield while data is waiting, so a steady trickle would block the other jobs.
+    await asyncio.sleep(0)
     data = await asyncio.get_running_loop().sock_recv(sock, _MAX_BYTES)
     if not data or received_bytes > _MAX_BYTES:
         raise ConnectionAbortedError(

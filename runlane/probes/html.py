@@ -2,7 +2,7 @@
 
 The standard library's parser takes minutes on 64 KB of `<a <a <a …`, so a hostile page could freeze every job
 in the process. HTML5 tree builders are no safer: lexbor needs 170 MB for 9 KB of unclosed formatting tags.
-This tokenizer matches browsers on ordinary pages and ignores input beyond its limits.
+This tokenizer matches browsers on ordinary pages and marks a page that exceeds its limits.
 """
 
 import html
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-MAX_PAGE_LENGTH: Final = 512 * 1024
+MAX_PAGE_LENGTH: Final = 1024 * 1024
 
 MAX_MARKUP: Final = 50_000
 """The limit on start tags, end tags and comments per page."""
@@ -62,18 +62,22 @@ class HtmlPage:
     """The first title, with whitespace collapsed. None if it is missing or empty."""
     tags: list[Tag] = field(default_factory=list)
     """The start tags, in document order."""
+    is_truncated: bool = False
+    """Whether tags or attributes beyond a limit were skipped."""
 
 
 def read_page(text: str) -> HtmlPage:
     """Parse HTML. Malformed input never raises."""
+    page = HtmlPage(is_truncated=len(text) > MAX_PAGE_LENGTH)
     text = text[:MAX_PAGE_LENGTH]
-    page = HtmlPage()
     position = 0
     for _ in range(MAX_MARKUP):
         markup = _MARKUP.search(text, position)
         if markup is None:
             break
         position = _read_markup(text, markup.start(), page)
+    else:
+        page.is_truncated |= _MARKUP.search(text, position) is not None
     return page
 
 
@@ -90,7 +94,7 @@ def _read_markup(text: str, start: int, page: HtmlPage) -> int:
         return _after(text, ">", start + 2)
     name_end = _skip(_TAG_NAME, text, start + 1)
     tag_name = text[start + 1 : name_end].lower()
-    attributes, end = _read_attributes(text, name_end)
+    attributes, end = _read_attributes(text, name_end, page)
     page.tags.append(Tag(tag_name, attributes))
     if tag_name not in _RAW_TEXT_ENDS:
         return end
@@ -101,7 +105,7 @@ def _read_markup(text: str, start: int, page: HtmlPage) -> int:
     return content_end
 
 
-def _read_attributes(text: str, position: int) -> tuple[dict[str, str], int]:
+def _read_attributes(text: str, position: int, page: HtmlPage) -> tuple[dict[str, str], int]:
     """Return a tag's attributes and end position. An unclosed tag runs to the end, as in browsers."""
     attributes: dict[str, str] = {}
     for _ in range(MAX_ATTRIBUTES):
@@ -114,6 +118,7 @@ def _read_attributes(text: str, position: int) -> tuple[dict[str, str], int]:
         name = text[position:name_end][:MAX_VALUE_LENGTH].lower()
         value, position = _read_value(text, name_end)
         attributes.setdefault(name, decode_entities(value[:MAX_VALUE_LENGTH]))
+    page.is_truncated |= not text.startswith(">", _skip(_BETWEEN, text, position))
     return attributes, _after(text, ">", position)
 
 

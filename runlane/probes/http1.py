@@ -18,6 +18,9 @@ MAX_HEAD_BYTES: Final = 256 * 1024
 
 _READ_BYTES: Final = 65_536
 _MAX_LEADING_LINES: Final = 4
+_MAX_HEAD_LINES: Final = 2_000
+_MAX_CHUNKS: Final = 50_000
+"""Lines and chunks cost far more time than their bytes."""
 _STATUS_LINE: Final = re.compile(
     rb"(?:\xef\xbb\xbf)?\s*HTTP/(\d(?:\.\d)?)\s+([1-9]\d\d)(?!\d)", re.IGNORECASE
 )
@@ -93,6 +96,7 @@ class ResponseReader:
     body: BoundedBody = field(default_factory=lambda: BoundedBody(0, ""))
     _is_persistent: bool = False
     _head_bytes: int = 0
+    _head_lines: int = 0
 
     async def read_head(self, stream: asyncio.StreamReader) -> None:
         """Read the status and headers, skipping interim responses such as 103 Early Hints."""
@@ -140,8 +144,11 @@ class ResponseReader:
     async def _read_line(self, stream: asyncio.StreamReader) -> bytes:
         line = await stream.readline()
         self._head_bytes += len(line)
-        if self._head_bytes > MAX_HEAD_BYTES:
-            raise ValueError(f"The response headers exceed {MAX_HEAD_BYTES} bytes.")
+        self._head_lines += 1
+        if self._head_bytes > MAX_HEAD_BYTES or self._head_lines > _MAX_HEAD_LINES:
+            raise ValueError(
+                f"The response headers exceed {MAX_HEAD_BYTES} bytes or {_MAX_HEAD_LINES} lines."
+            )
         return line
 
     def _add_header(self, name: str, value: str) -> None:
@@ -152,7 +159,9 @@ class ResponseReader:
         self.headers[name] = value
 
     async def _read_chunks(self, stream: asyncio.StreamReader) -> bool:
-        while line := await stream.readline():
+        for _ in range(_MAX_CHUNKS):
+            if not (line := await stream.readline()):
+                raise EOFError("The response body ended before its last chunk.")
             match = _CHUNK_SIZE.match(line)
             if match is None:  # The server announced chunks but sends a plain body.
                 if self.body.feed(line):
@@ -164,7 +173,7 @@ class ResponseReader:
             terminator = await stream.readline()
             if size == 0:
                 return not terminator.strip()  # Trailers are left unread.
-        raise EOFError("The response body ended before its last chunk.")
+        raise ValueError(f"The response body has more than {_MAX_CHUNKS} chunks.")
 
     async def _read_exactly(self, stream: asyncio.StreamReader, size: int) -> bool:
         while size:

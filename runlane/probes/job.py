@@ -4,12 +4,14 @@ The dataclasses are not frozen, because they are created for every job and froze
 long to create.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, TypeAlias
 
-from runlane.core.json_values import JsonValue, is_unstorable
+from runlane.core.json_values import JsonValue, clean_text, is_unstorable
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.checks import Check, select_checks
 from runlane.tools.exclusions import DenyList, parse_denied, read_denied
@@ -18,6 +20,9 @@ from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import PathExclusions, read_excluded_paths
 
 MAX_ERROR_LENGTH: Final = 2_000
+
+_MAX_LISTED_NOTES: Final = 6
+_MAX_LISTED_SUBJECTS: Final = 3
 
 
 class BadInput(ValueError):
@@ -57,13 +62,69 @@ class ProbeResult:
         """Return this result as JSON data, for the `done` field of the job's last output line."""
         return {
             "outcome": str(self.outcome),
-            "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,
+            "error": clean_text(self.error[:MAX_ERROR_LENGTH]) if self.error else None,
             "complete": self.complete,
             "reachable": self.reachable,
             "coverage": dict(self.coverage),
             **({"reason": self.reason.value} if self.reason else {}),
             **({"rejected": dict(self.rejected)} if self.rejected else {}),
         }
+
+
+@dataclass(slots=True)
+class Omissions:
+    """The parts of a job that a limit cut off or that failed. They appear in the run's summary.
+
+    An omission does not change `ProbeResult.complete` or `coverage`: the probe decides what is still proven.
+    """
+
+    _subjects: dict[str, dict[str, None]] = field(default_factory=dict)
+    """The subjects of each note, in the order added."""
+    has_failure: bool = False
+
+    def __bool__(self) -> bool:
+        return bool(self._subjects)
+
+    def add(self, note: str, *subjects: object) -> None:
+        """Record an omission. `note` says in full sentences what is missing and how to get it.
+
+        Equal notes are combined, and list their `subjects`, such as URLs or check IDs.
+        """
+        self._subjects.setdefault(note, {}).update(dict.fromkeys(map(str, subjects)))
+
+    @contextmanager
+    def isolate(self, subject: object) -> Iterator[None]:
+        """Record any exception of the block as a failure of `subject`, so that the job can continue."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  # Reported in the run's summary.
+            cause = unwrap_error(error)
+            note = f"Failed with {type(cause).__name__}: {str(cause)[:100].rstrip('.')}."
+            if note not in self._subjects:
+                traceback.print_exception(error)
+            self.has_failure = True
+            self.add(note, subject)
+
+    def annotate(self, result: ProbeResult) -> ProbeResult:
+        """Return a job's result with the omissions in its reason and note."""
+        if not self._subjects or result.outcome is not ProbeOutcome.COMPLETED:
+            return result
+        notes = [result.error] if result.error else []
+        for note, subjects in list(self._subjects.items())[:_MAX_LISTED_NOTES]:
+            listed = ", ".join(subject[:100] for subject in list(subjects)[:_MAX_LISTED_SUBJECTS])
+            others = len(subjects) - _MAX_LISTED_SUBJECTS
+            notes.append(f"{listed}{f' and {others} more' if others > 0 else ''}: {note}" if listed else note)
+        if (others := len(self._subjects) - _MAX_LISTED_NOTES) > 0:
+            notes.append(f"There are {others} more omissions.")
+        reason = JobReason.PARTLY_FAILED if self.has_failure else result.reason or JobReason.INCOMPLETE
+        return replace(result, reason=reason, error=" ".join(notes))
+
+
+def unwrap_error(error: Exception) -> Exception:
+    """Return the first error of a task group's `ExceptionGroup`, or any other error itself."""
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    return error
 
 
 @dataclass(slots=True)
@@ -169,6 +230,7 @@ class ProbeJob:
     id: str
     target: ProbeTarget
     options: ProbeOptions
+    omissions: Omissions = field(default_factory=Omissions)
 
 
 Emit: TypeAlias = Callable[[Mapping[str, object]], Awaitable[None]]

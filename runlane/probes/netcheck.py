@@ -65,14 +65,20 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     checks = job.options.checks("netcheck")
     checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
-    try:
-        async with asyncio.timeout(job.options.timeout_s * TIME_BUDGET):
-            await checker.run()
-    except ssl.SSLError:
-        reason, note = JobReason.TLS_REJECTED, "The service ended the TLS handshake without a certificate."
-    except OSError as error:
-        reason = JobReason.INCOMPLETE if checker.has_responded else JobReason.UNREACHABLE
-        note = f"Not all checks of {host}:{port} could run: {str(error) or 'The connection timed out.'}"
+    with job.omissions.isolate(f"Port {port}"):
+        try:
+            async with asyncio.timeout(job.options.timeout_s * TIME_BUDGET):
+                await checker.run()
+        except ssl.SSLError:
+            reason, note = (
+                JobReason.TLS_REJECTED,
+                "The service ended the TLS handshake without a certificate.",
+            )
+        except OSError as error:
+            reason = JobReason.INCOMPLETE if checker.has_responded else JobReason.UNREACHABLE
+            note = f"Not all checks of {host}:{port} could run: {str(error) or 'The connection timed out.'}"
+    if reason is None and (unanswered := checker.list_unanswered()):
+        job.omissions.add("The service gave no usable answer. Check it by hand.", *unanswered)
     coverage = await emit_findings(checks, checker.results, {"host": host, "port": port}, emit)
     coverage["ruled_out"] = sorted(checker.ruled_out)
     return ProbeResult(
@@ -100,6 +106,14 @@ class _ServiceChecker:
         self._tls_checks = {check.id for check in checks if check.detector == "tls"}
         self._checks = [check for check in checks if check.detector != "tls"]
         self._starttls: tuple[tuple[bytes, bytes], ...] = ()
+        self._uses_tls = False
+
+    def list_unanswered(self) -> list[str]:
+        """Return the IDs of the checks that apply to the service's protocols but have no result."""
+        own = {
+            check.id for check in self._checks if self._service in check.services and self._service != "http"
+        }
+        return sorted((own | self._tls_checks if self._uses_tls else own) - self.results.keys())
 
     async def run(self) -> None:
         banner, handshake = await self._greet()
@@ -145,17 +159,18 @@ class _ServiceChecker:
             is_known = self._service in check.services
             timeout_s = exchanges.SLOW_REPLY_TIMEOUT_S if is_known else exchanges.REPLY_TIMEOUT_S
             service = TcpService(self._egress, self._host, *self._endpoint, uses_tls, timeout_s)
-            try:
-                async with connections:
-                    if check.detector is None:
-                        self.results[check.id] = await run_exchanges(service, check)
-                    else:
-                        self.results.update(await DETECTORS[check.detector](service))
-            except OSError as error:
-                errors[check] = error
-                self.has_responded |= isinstance(error, exchanges.UnexpectedReply)
-            else:
-                self.has_responded = True
+            with self._job.omissions.isolate(check.detector or check.id):
+                try:
+                    async with connections:
+                        if check.detector is None:
+                            self.results[check.id] = await run_exchanges(service, check)
+                        else:
+                            self.results.update(await DETECTORS[check.detector](service))
+                except OSError as error:
+                    errors[check] = error
+                    self.has_responded |= isinstance(error, exchanges.UnexpectedReply)
+                else:
+                    self.has_responded = True
 
         # One at a time, because some servers allow a client only one connection.
         for check in filter(self._is_likely, checks):
@@ -215,7 +230,7 @@ class _ServiceChecker:
         return True
 
     async def _check_tls(self, handshake: Handshake) -> None:
-        session = handshake.session
+        self._uses_tls, session = True, handshake.session
         accepted: set[str] = set()
         try:
             for version in sorted(OBSOLETE_VERSIONS, reverse=True):

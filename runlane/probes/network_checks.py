@@ -7,10 +7,9 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 
 from runlane.probes.job import Emit
-from runlane.probes.tls import MAX_NAMES, TlsSession, describe_session
+from runlane.probes.tls import TlsSession, describe_session
 from runlane.tools.addresses import parse_address
 from runlane.tools.checks import Check
 
@@ -38,35 +37,41 @@ async def emit_findings(
 def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckResults:
     """Check a TLS certificate's validity period, issuer, names, key size and signature algorithm.
 
-    Returns the evidence for each failed check, and None for each passed one. The result is empty if the
-    certificate is missing or unreadable.
+    Returns the evidence for each failed check, and None for each passed one. A check has no entry if a field
+    that it needs is missing or unreadable.
     """
     fields: dict[str, Any] = describe_session(session, now)
-    if not fields.get("not_after"):
-        return {}
-    remaining = datetime.fromisoformat(fields["not_after"]) - now
-    names = fields["san"] or [fields["subject_cn"] or ""]
-    # Certificates rarely list IP addresses, and a truncated list of names proves nothing.
-    is_comparable = parse_address(host) is None and len(names) < MAX_NAMES
-    accepted = {host, f"*.{host.partition('.')[2]}"}
-    failed = {
-        "tls-expired": remaining < timedelta(0),
-        "tls-expiring": timedelta(0) <= remaining < EXPIRY_WARNING,
-        "tls-self-signed": fields["self_signed"],
-        "tls-name-mismatch": is_comparable
-        and accepted.isdisjoint(name.lower().rstrip(".") for name in names),
-    }
+    failed: dict[str, bool] = {}
+    names = fields.get("san") or [fields.get("subject_cn") or ""]
+    if "not_after" in fields:
+        remaining = datetime.fromisoformat(fields["not_after"]) - now
+        failed["tls-expired"] = remaining < timedelta(0)
+        failed["tls-expiring"] = timedelta(0) <= remaining < EXPIRY_WARNING
+    if "self_signed" in fields:
+        failed["tls-self-signed"] = fields["self_signed"]
+    if fields.get("san") or fields.keys() >= {"san", "subject_cn"}:
+        accepted = {host, f"*.{host.partition('.')[2]}"}
+        is_listed = not accepted.isdisjoint(name.lower().rstrip(".") for name in names)
+        # Certificates rarely list IP addresses.
+        failed["tls-name-mismatch"] = parse_address(host) is None and not is_listed
     evidence = (
-        f"Valid until: {fields['not_after']}\nIssuer: {fields['issuer_cn'] or 'no common name'}\n"
+        f"Valid until: {fields.get('not_after')}\nIssuer: {fields.get('issuer_cn') or 'no common name'}\n"
         f"Names: {', '.join(names)}"
     )
     results = {check: evidence if has_failed else None for check, has_failed in failed.items()}
-    with warnings.catch_warnings(action="ignore"), suppress(ValueError, UnsupportedAlgorithm):
-        certificate = x509.load_der_x509_certificate(session.certificate_der or b"")
-        key = certificate.public_key()
-        bits = getattr(key, "key_size", None)  # Edwards curves have a fixed, sufficient size.
-        is_short = bits is not None and bits < (224 if hasattr(key, "curve") else 2_048)
-        results["tls-weak-key"] = f"The public key has {bits} bits." if is_short else None
-        digest = getattr(certificate.signature_hash_algorithm, "name", None)
-        results["tls-weak-signature"] = f"Signed with {digest}." if digest in ("md5", "sha1") else None
+    for check, find in (("tls-weak-key", _find_weak_key), ("tls-weak-signature", _find_weak_signature)):
+        with warnings.catch_warnings(action="ignore"), suppress(Exception):
+            results[check] = find(x509.load_der_x509_certificate(session.certificate_der or b""))
     return results
+
+
+def _find_weak_key(certificate: x509.Certificate) -> str | None:
+    key = certificate.public_key()
+    bits = getattr(key, "key_size", None)  # Edwards curves have a fixed, sufficient size.
+    is_short = bits is not None and bits < (224 if hasattr(key, "curve") else 2_048)
+    return f"The public key has {bits} bits." if is_short else None
+
+
+def _find_weak_signature(certificate: x509.Certificate) -> str | None:
+    digest = getattr(certificate.signature_hash_algorithm, "name", None)
+    return f"Signed with {digest}." if digest in ("md5", "sha1") else None

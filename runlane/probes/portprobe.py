@@ -10,10 +10,12 @@ from typing import Final
 from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.identification import ServiceIdentifier
-from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.probes.job import BadInput, EgressDenied, Emit, Omissions, ProbeJob, ProbeResult
 from runlane.probes.port_discovery import PortDiscovery, retry_exhausted
 from runlane.probes.stream import serve_stream
+from runlane.probes.tls import note_certificate_omissions
 from runlane.tools import TOOLS
+from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
 from runlane.tools.workloads import SEND_FRACTION
@@ -50,8 +52,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     problems: dict[JobReason, str] = {}
 
     async def run_scan(scan: PortDiscovery) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(started + job.options.timeout_s * SEND_FRACTION) as discovery:
+        discovery = asyncio.timeout_at(started + job.options.timeout_s * SEND_FRACTION)
+        with job.omissions.isolate(scan.address), suppress(TimeoutError):
+            async with discovery:
                 await scan.run()
         found = {
             port: ServiceIdentifier(
@@ -62,7 +65,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         is_crowded = len(found) >= max(IMPLAUSIBLE_PORTS, len(ports) / 2)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(started + job.options.timeout_s * _IDENTIFY_FRACTION) as naming:
-                await _identify(found, concurrency, is_brief=is_crowded)
+                await _identify(scan.address, found, concurrency, job.omissions, is_brief=is_crowded)
         if discovery.expired() or naming.expired():
             problems[JobReason.INCOMPLETE] = (
                 "The job ran out of time. Raise the rate limit or scan fewer ports."
@@ -83,12 +86,22 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     return result
 
 
-async def _identify(found: dict[int, ServiceIdentifier], concurrency: int, *, is_brief: bool) -> None:
-    pending = iter([identifier for port, identifier in found.items() if port not in PRINTER_PORTS])
+async def _identify(
+    address: str,
+    found: dict[int, ServiceIdentifier],
+    concurrency: int,
+    omissions: Omissions,
+    *,
+    is_brief: bool,
+) -> None:
+    pending = iter([port for port in found if port not in PRINTER_PORTS])
 
     async def work() -> None:
-        for identifier in pending:
-            await identifier.run(is_brief=is_brief)
+        for port in pending:
+            endpoint = format_endpoint(address, port)
+            with omissions.isolate(endpoint):
+                await found[port].run(is_brief=is_brief)
+            note_certificate_omissions(found[port].fields["certificate"], endpoint, omissions)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(min(concurrency, len(found))):
@@ -108,7 +121,8 @@ def _conclude(
         note = f"{', '.join(missed)} did not respond on any scanned port."
         notes.insert(0, (JobReason.INCOMPLETE if reached else JobReason.UNREACHABLE, note))
     if len(addresses) > len(scans):
-        notes.append((JobReason.INCOMPLETE, f"Only {len(scans)} of {len(addresses)} addresses were scanned."))
+        note = f"Only {len(scans)} of {len(addresses)} addresses were scanned. Add the others as targets."
+        notes.append((JobReason.INCOMPLETE, note))
     if silent := {port for scan in reached.values() for port in scan.silent}:
         coverage["inconclusive"] = format_ports(sorted(silent))
         if JobReason.ALL_PORTS_OPEN not in problems:

@@ -15,7 +15,7 @@ from runlane.probes.smb import find_guest_share
 from runlane.tools.checks.model import Exchange, format_evidence
 
 _MAX_RSYNC_MODULES: Final = 10
-_MAX_LDAP_CONTEXTS: Final = 5
+_MAX_LDAP_CONTEXTS: Final = 20
 _WEAK_SSH_ALGORITHMS: Final = {
     "ssh-weak-algorithms": rb"diffie-hellman-group(?:1|-exchange)-sha1|ssh-dss|\b\w{1,12}-cbc|arcfour\d*"
     rb"|hmac-md5|hmac-sha1-96",
@@ -90,10 +90,13 @@ async def _check_ldap(service: TcpService) -> CheckResults:
             return seen["entry"] if await channel.exchange(_LDAP_SEARCH, seen) else b""
 
         root = await search(b"", b"namingContexts")
-        for context in re.findall(rb"(?s)\x04.(\w{1,20}=[^\x00-\x1f]{1,120})", root)[:_MAX_LDAP_CONTEXTS]:
+        contexts = re.findall(rb"(?s)\x04.(\w{1,20}=[^\x00-\x1f]{1,120})", root)
+        for context in contexts[:_MAX_LDAP_CONTEXTS]:
             if await search(context, b"1.1"):  # "1.1" requests no attributes.
                 summary = "A search without a login returned an entry under"
                 return {"ldap-anonymous": format_evidence(summary, {"evidence": context})}
+    if len(contexts) > _MAX_LDAP_CONTEXTS:
+        raise UnexpectedReply(f"Only {_MAX_LDAP_CONTEXTS} of {len(contexts)} naming contexts were tried.")
     return {"ldap-anonymous": None}
 
 

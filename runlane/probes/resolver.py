@@ -23,15 +23,17 @@ import dns.resolver
 import dns.rrset
 
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
+from runlane.tools.records import RECORD_TYPES
 
 QUERY_TIMEOUT_S: Final = 6.0
 """Time limit of one DNS query, including retries."""
 
 _ATTEMPT_TIMEOUT_S: Final = 2.0
 
-MAX_TRANSFER_RECORDS: Final = 10_000
-MAX_TRANSFER_BYTES: Final = 8 * 1024 * 1024
+MAX_TRANSFER_RECORDS: Final = 500_000
+MAX_TRANSFER_BYTES: Final = 64 * 1024 * 1024
 TRANSFER_TIMEOUT_S: Final = 30.0
+"""The default time limit of a zone transfer, and the longest wait for one of its messages."""
 
 
 class DnsLookupError(Exception):
@@ -116,6 +118,10 @@ class ZoneTransfer:
     """The records by name, without wildcards, invalid names and names outside the zone."""
     is_complete: bool = False
     """Whether the closing SOA arrived within the limits."""
+    has_unreadable_records: bool = False
+    unusable_names: set[str] = field(default_factory=set)
+    """The wildcards and invalid host names that have an address or an alias."""
+    server: tuple[str, int] | None = None
     is_refused: bool = False
     """Whether the server declined, as opposed to failing or staying silent."""
 
@@ -137,19 +143,19 @@ def is_below_any(name: str, zones: frozenset[str]) -> bool:
     return any(".".join(labels[start:]) in zones for start in range(len(labels)))
 
 
-async def transfer_zone(sock: socket.socket, zone: str, max_records: int) -> ZoneTransfer:
+async def transfer_zone(
+    sock: socket.socket, zone: str, max_records: int, timeout_s: float | None = None
+) -> ZoneTransfer:
     """Request a DNS zone transfer on a connected socket, then close it.
 
-    The result may be partial or empty.
+    Never raises. Whatever goes wrong, the result has the records received so far and is not `is_complete`.
     """
     copy = ZoneTransfer(zone)
     try:
-        async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s or TRANSFER_TIMEOUT_S):
             await _fill(copy, sock, max_records)
-    except (ConnectionError, EOFError):
-        copy.is_refused = not copy.has_records
-    except (OSError, dns.exception.DNSException):
-        pass  # Keep the records received so far.
+    except Exception as error:  # noqa: BLE001  # The caller reports an incomplete copy.
+        copy.is_refused = isinstance(error, ConnectionError | EOFError) and not copy.has_records
     finally:
         sock.close()
     return copy
@@ -160,7 +166,7 @@ async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> No
     origin = dns.name.from_text(f"{copy.zone}.")
     # The transport must be closed before the socket. Otherwise the event loop rejects the next socket that
     # gets the same file descriptor.
-    async with aclosing(_records(sock, origin, max_records)) as rrsets:
+    async with aclosing(_records(copy, sock, origin, max_records)) as rrsets:
         async for rrset in rrsets:
             if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
                 copy.is_complete = True
@@ -169,7 +175,7 @@ async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> No
 
 
 async def _records(
-    sock: socket.socket, origin: dns.name.Name, max_records: int
+    copy: ZoneTransfer, sock: socket.socket, origin: dns.name.Name, max_records: int
 ) -> AsyncGenerator[dns.rrset.RRset, None]:
     """Yield the records of a zone transfer in order, until the server fails or a size limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
@@ -180,25 +186,30 @@ async def _records(
         writer.write(len(wire).to_bytes(2) + wire)
         count = size = 0
         while count < max_records and size < MAX_TRANSFER_BYTES:
-            data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-            message = dns.message.from_wire(data, xfr=True, one_rr_per_rrset=True)
+            await asyncio.sleep(0)  # Reading does not yield to the other jobs while data is buffered.
+            async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+                data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+            message = dns.message.from_wire(data, xfr=True, one_rr_per_rrset=True, continue_on_error=True)
+            copy.has_unreadable_records |= bool(message.errors)
             if message.id != query.id or message.rcode() == dns.rcode.SERVFAIL:
                 return
-            if message.rcode() != dns.rcode.NOERROR or not message.answer:
+            if message.rcode() != dns.rcode.NOERROR or not (message.answer or message.errors):
                 raise ConnectionRefusedError("The server refused the zone transfer.")
             for rrset in message.answer:
                 yield rrset
-            count += len(message.answer)
+            count += len(message.answer) + len(message.errors)
             size += len(data)
     finally:
         writer.transport.abort()
 
 
 def _add_records(copy: ZoneTransfer, rrset: dns.rrset.RRset) -> None:
+    text, kind = rrset.name.to_text(omit_final_dot=True), dns.rdatatype.to_text(rrset.rdtype)
     try:
-        name = normalize_name(rrset.name.to_text(omit_final_dot=True), underscores=True)
+        name = normalize_name(text, underscores=True)
     except MalformedHost:
-        return  # a wildcard, or escaped characters
+        if kind in ("A", "AAAA", "CNAME"):
+            copy.unusable_names.add(text)
+        return
     if is_under(name, copy.zone):
-        kind = dns.rdatatype.to_text(rrset.rdtype)
-        copy.names[name][kind] += [rdata.to_text() for rdata in rrset]
+        copy.names[name][kind] += [rdata.to_text() for rdata in rrset] if kind in RECORD_TYPES else []

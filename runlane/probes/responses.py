@@ -2,6 +2,7 @@
 
 import codecs
 import re
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,7 +14,11 @@ from runlane.probes.tls import TlsSession
 from runlane.tools.outcomes import JobReason
 from runlane.tools.urls import Url
 
+MAX_LINK_CPU_S: Final = 1.0
+"""The processor time for resolving the links of one response. It suffices for tens of thousands."""
+
 _SNIFF_BYTES: Final = 16_384
+_TEXT_TYPE: Final = re.compile(r"^text/|(?:json|script|xml)$")
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _HTML_START: Final = re.compile(
     rb"(?:\xef\xbb\xbf)?\s*(?:<\?xml[^>]*>\s*)?"
@@ -99,6 +104,15 @@ class WebResponse:
             return _HTML_START.match(self.body[:_SNIFF_BYTES]) is not None
         return self.content_type in {"text/html", "application/xhtml+xml"}
 
+    @property
+    def is_text(self) -> bool:
+        """Whether the body is a page, script or other text, as opposed to a download or an image."""
+        return self.is_html or _TEXT_TYPE.search(self.content_type) is not None
+
+    @cached_property
+    def links(self) -> "LinkResolver":
+        return LinkResolver()
+
     @cached_property
     def text(self) -> str:
         """The body as text. Invalid bytes are replaced, so this never raises.
@@ -168,6 +182,30 @@ class WebResponse:
 
         guess = from_bytes(sample.rpartition(b"<")[0] or sample).best()
         return (_find_codec(guess.encoding) if guess else None) or "cp1252"
+
+
+class LinkResolver:
+    """Resolves the links of one response within `MAX_LINK_CPU_S`.
+
+    The budget is time, because the server chooses the number of links, their length and their encoding.
+    """
+
+    def __init__(self) -> None:
+        self.is_exhausted = False
+        """Whether a link was left unresolved for lack of time."""
+        self._left_s = MAX_LINK_CPU_S
+        self._resolved: dict[tuple[Url, str], Url | None] = {}
+
+    def resolve(self, base: Url, reference: str) -> Url | None:
+        """Call `resolve_link`, or return None if the budget is used up."""
+        if (base, reference) not in self._resolved:
+            if self._left_s <= 0:
+                self.is_exhausted = True
+                return None
+            started = time.thread_time()
+            self._resolved[base, reference] = resolve_link(base, reference)
+            self._left_s -= time.thread_time() - started
+        return self._resolved[base, reference]
 
 
 def _find_codec(label: str) -> str | None:

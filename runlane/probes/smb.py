@@ -23,6 +23,7 @@ _NTLM_FLAGS: Final = 0x00080205  # Unicode, NTLM and extended session security
 _LIST_DIRECTORY, _USE_PIPE = 0x1, 0x12019F
 _PIPE_TRANSCEIVE: Final = 0x11C017
 _RPC_REQUEST, _RPC_BIND = 0, 11
+_LAST_FRAGMENT: Final = 0x2
 _SERVER_SERVICE: Final = UUID("4b324fc8-1670-01d3-1278-5a47bf6ee188").bytes_le + pack("<I", 3)
 _NDR: Final = UUID("8a885d04-1ceb-11c9-9fe8-08002b104860").bytes_le + pack("<I", 2)
 _NDR_STRING: Final = re.compile(rb"([^\0])\0{7}\1\0{3}((?:..)+?)\0\0", re.DOTALL)
@@ -36,6 +37,7 @@ class _Denied(Exception):
 
 async def find_guest_share(service: TcpService) -> str | None:
     """Name a share that is readable without a password. Raises `OSError` if the result is inconclusive."""
+    is_partial = False
     for user in ("", "guest"):
         async with service.connect() as channel:
             client = _SmbClient(channel, service.address)
@@ -49,11 +51,15 @@ async def find_guest_share(service: TcpService) -> str | None:
                 except _Denied:
                     continue
                 return f"The share {share!r} opened without a password."
+            is_partial |= client.has_partial_reply
+    if is_partial:
+        raise UnexpectedReply("The list of shares is too long, so not all of them were tried.")
     return None
 
 
 class _SmbClient:
     def __init__(self, channel: Channel, address: str) -> None:
+        self.has_partial_reply = False
         self._channel = channel
         self._address = address
         self._message_id = 0
@@ -95,7 +101,9 @@ class _SmbClient:
     async def _call(self, pipe: bytes, kind: int, body: bytes) -> bytes:
         message = pack("<BxBBIH2xI", 5, kind, 3, 0x10, 16 + len(body), 1) + body
         control = pack("<H2xI16sII12xII4x", 57, _PIPE_TRANSCEIVE, pipe, 120, len(message), 4_280, 1)
-        return (await self._request(_IOCTL, control + message))[72:]
+        reply = (await self._request(_IOCTL, control + message))[48:]
+        self.has_partial_reply |= not int.from_bytes(reply[3:4]) & _LAST_FRAGMENT
+        return reply[24:]
 
     async def _request(self, command: int, body: bytes) -> bytes:
         identifiers = (self._message_id, self._tree_and_session)

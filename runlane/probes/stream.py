@@ -21,7 +21,16 @@ from typing import Final, cast
 import orjson
 
 from runlane.core.json_values import JsonValue
-from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeOutcome, ProbeResult, RunJob, parse_job
+from runlane.probes.job import (
+    BadInput,
+    EgressDenied,
+    ProbeJob,
+    ProbeOutcome,
+    ProbeResult,
+    RunJob,
+    parse_job,
+    unwrap_error,
+)
 from runlane.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.tools import Tool
 from runlane.tools.outcomes import JobReason
@@ -177,7 +186,10 @@ class _Stream:
             if self._output.is_broken:
                 raise
             return _describe_timeout(job) if running.is_timed_out else _classify_error(error)
-        return replace(done, complete=False) if dropped else done
+        if dropped:
+            job.omissions.add(f"Records of over {self._tool.max_line_bytes} bytes were dropped: {dropped}.")
+            done = replace(done, complete=False)
+        return job.omissions.annotate(done)
 
     def _check_timeouts_by(self, deadline: float) -> None:
         if self._timer is not None:
@@ -224,8 +236,7 @@ def _describe_timeout(job: ProbeJob) -> ProbeResult:
 
 
 def _classify_error(error: Exception) -> ProbeResult:
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
+    error = unwrap_error(error)
     if isinstance(error, EgressDenied):
         return ProbeResult(ProbeOutcome.SKIPPED, str(error), complete=False)
     if isinstance(error, BadInput):

@@ -139,5 +139,5 @@ def _texts_by_source(response: WebResponse) -> dict[str, list[str]]:
         "generator": [
             meta.get("content", "") for meta in metas if meta.get("name", "").lower() == "generator"
         ],
-        "asset": [url for url in assets if url][:500],
+        "asset": [url for url in assets if url],
     }

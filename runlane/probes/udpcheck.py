@@ -35,6 +35,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     checks = job.options.checks("udpcheck")
     answered: set[str] = set()
     unfinished: set[str] = set()
+    unusable: set[str] = set()
     is_reachable = False
 
     async def run(check: Check, exchange: Exchange, port: int) -> None:
@@ -51,7 +52,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         except TimeoutError:
             return
         except OSError:
-            unfinished.add(check.id)
+            unusable.add(check.id)
             return
         is_reachable = True
         answered.add(check.id)
@@ -59,16 +60,26 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             evidence = format_evidence(f"The service responded with {len(reply)} bytes", groups)
             await emit(check.finding(evidence, host=host, port=port, protocol="udp"))
         elif search(exchange.denied, reply) is None:
+            unusable.add(check.id)
+
+    async def run_isolated(check: Check, exchange: Exchange, port: int) -> None:
+        has_run = False
+        with job.omissions.isolate(check.id):
+            await run(check, exchange, port)
+            has_run = True
+        if not has_run:
             unfinished.add(check.id)
 
     async with asyncio.TaskGroup() as group:
         for check in checks:
             for port in [job.target.port] if job.target.port else check.ports:
                 if check.udp:
-                    group.create_task(run(check, check.udp, port))
+                    group.create_task(run_isolated(check, check.udp, port))
     if not is_reachable:
         return ProbeResult()
-    finished = {check.id for check in checks} - unfinished
+    if unusable:
+        job.omissions.add("The service gave no usable answer. Check it by hand.", *sorted(unusable))
+    finished = {check.id for check in checks} - unfinished - unusable
     coverage = {"host": host, "checks": sorted(finished & answered), "ruled_out": sorted(finished - answered)}
     return ProbeResult(reachable=True, coverage=coverage)
 

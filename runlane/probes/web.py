@@ -28,6 +28,7 @@ from runlane.tools.urls import MalformedUrl, Url, parse_url
 
 MAX_BODY_BYTES: Final = 1024 * 1024
 """Maximum size of a response body after decompression."""
+MAX_SCRIPT_BYTES: Final = 8 * 1024 * 1024
 
 REQUEST_TIMEOUT_S: Final = 15.0
 """Time limit of one request, from sending it to reading the last byte."""
@@ -124,6 +125,7 @@ class WebClient:
         self.start_urls = list(select_start_urls(job.options.texts("start_urls") or (), self.start))
         """Further pages at which a crawl begins."""
         self.exclusions = job.options.path_exclusions()
+        self.omissions = job.omissions
         self._target = job.target
         self._egress = Egress(job.options)
         self._custom_headers = job.options.headers()
@@ -220,6 +222,7 @@ class WebClient:
         if self._idle[url.origin] and self._loop.time() < self._deadline:
             await self._egress.pace()
         if self._loop.time() >= self._deadline:
+            self.omissions.add("The job ran out of time. Raise the rate limit, or run fewer checks or pages.")
             raise NoHttpResponse(
                 url,
                 "The request was not sent, because the scan job reached its time limit.",
@@ -290,7 +293,7 @@ class WebClient:
                 raise ClosedWithoutResponse(url, _describe(failure)) from failure
             kind = OtherProtocol if isinstance(failure, ValueError) else RequestDropped
             raise kind(url, _describe(failure)) from failure
-        return WebResponse(
+        response = WebResponse(
             url=url,
             status=reader.status,
             headers=reader.headers,
@@ -301,6 +304,9 @@ class WebClient:
             tls=session,
             error=_describe(failure) if failure else None,
         )
+        if reader.body.is_truncated and response.is_text:
+            self.omissions.add(f"Only the first {max_body} bytes were read. Review the rest by hand.", url)
+        return response
 
 
 def _build_request(method: str, url: Url, body: bytes, *added: Mapping[str, str]) -> bytes:

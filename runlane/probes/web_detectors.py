@@ -27,6 +27,8 @@ _LISTING_DATA: Final = re.compile(
     re.MULTILINE,
 )
 """An entry in the JSON and XML formats of nginx's autoindex."""
+_LISTING_SAMPLE: Final = 100
+"""The number of links from which a page is judged to be a listing."""
 _HEADERS: Final = ("content-security-policy", "x-content-type-options", "x-frame-options", "referrer-policy")
 _TLS_HEADER: Final = "strict-transport-security"
 
@@ -107,6 +109,7 @@ def find_listing(response: WebResponse) -> str | None:
     if match is None or not unquote(response.url.path).endswith(unquote(match[1]).rstrip("/") + "/"):
         return None
     references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
+    del references[_LISTING_SAMPLE:]
     entries = [reference for reference in references if _is_entry(response.url, reference)]
     if 2 * len(entries) <= len(references):
         return None

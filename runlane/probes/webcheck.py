@@ -14,11 +14,18 @@ from functools import partial
 from typing import Final
 
 from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
+from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import ClosedWithoutResponse, NoHttpResponse, WebClient, web_result
+from runlane.probes.web import (
+    MAX_BODY_BYTES,
+    MAX_SCRIPT_BYTES,
+    ClosedWithoutResponse,
+    NoHttpResponse,
+    WebClient,
+    web_result,
+)
 from runlane.probes.web_detectors import find_match, shows_product
-from runlane.probes.webcrawl import DEFAULT_PAGES, MAX_PAGES, Crawler, Link
+from runlane.probes.webcrawl import Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
 from runlane.tools.checks.model import Check, HttpRule
@@ -29,9 +36,6 @@ from runlane.tools.urls import Url, parse_url
 DEFAULT_DIRECTORIES: Final = 50
 MAX_DIRECTORIES: Final = 500
 
-_MAX_BODY_BYTES: Final = 256 * 1024
-_MAX_SCRIPT_BYTES: Final = 8 * 1024 * 1024
-_MAX_DIRECTORY_DEPTH: Final = 8
 _MAX_FAILURES: Final = 8
 """Consecutive requests that are unanswered or rate limited before the job gives up."""
 _NO_RESPONSE: Final = 444
@@ -92,7 +96,12 @@ class _Checker:
         if problem and self._is_reachable and problem.reason is JobReason.UNREACHABLE:
             problem = replace(problem, reason=JobReason.INCOMPLETE)
         # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
-        is_complete = bool(self._covered) and len(self._job.target.known_findings) < MAX_KNOWN_FINDINGS
+        is_complete = bool(self._covered)
+        if len(self._job.target.known_findings) >= MAX_KNOWN_FINDINGS:
+            is_complete = False
+            self._job.omissions.add(
+                f"Only {MAX_KNOWN_FINDINGS} earlier findings were rechecked, so none can be resolved."
+            )
         return replace(web_result(coverage, problem, reachable=self._is_reachable), complete=is_complete)
 
     async def _check_application(self, directory: str) -> None:
@@ -143,7 +152,10 @@ class _Checker:
         for check_id, _, text in (each.partition(" ") for each in self._job.target.known_findings):
             if check_id not in checks or (url := self._root.join(text)) is None:
                 continue
-            if await self._recheck(checks[check_id], replace(self._root, path=url.path, query=url.query)):
+            is_settled, location = False, replace(self._root, path=url.path, query=url.query)
+            with self._job.omissions.isolate(f"{check_id} at {url}"):
+                is_settled = await self._recheck(checks[check_id], location)
+            if is_settled:
                 self._covered.add(check_id)
             elif text == url.origin:
                 uncovered.add(check_id)  # The URLs act as prefixes, so this one would keep all findings open.
@@ -154,7 +166,7 @@ class _Checker:
 
     async def _recheck(self, check: Check, url: Url) -> bool:
         if check in self._page_rules:
-            page = await self._get(url, max_body=_MAX_SCRIPT_BYTES)
+            page = await self._get(url, max_body=MAX_SCRIPT_BYTES)
             return page is not None and await self._report(check, page) is not None
         for path in self._rules[check].paths:
             directory = url.path.removesuffix(self._locate("/", path).path) + "/"
@@ -166,14 +178,13 @@ class _Checker:
         limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
         if limit == 0:
             return
-        max_pages = self._job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
-        crawler = Crawler(self._client, max_pages, self._visit)
+        crawler = Crawler(self._client, self._job.options, self._visit)
         await crawler.run()
         self._note(crawler.problem)
         paths = sorted(self._directories, key=lambda path: (path.count("/"), path))
         if len(paths) > limit:
-            detail = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
-            self._note(Inconclusive(JobReason.INCOMPLETE, detail))
+            note = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
+            self._job.omissions.add(note)
         for path in paths[:limit]:
             for check, rule in self._rules.items():
                 if rule.scope == "directories":
@@ -185,8 +196,6 @@ class _Checker:
 
     async def _visit(self, link: Link, response: WebResponse | None) -> None:
         """Check a crawled page, and collect the directories and products that it reveals."""
-        if response is not None and response.is_truncated and link.source == "script" and self._page_rules:
-            response = await self._get(link.url, max_body=_MAX_SCRIPT_BYTES) or response
         if response is not None:
             await self._check_page(response)
             if response.is_html and link.url.path.count("/") > 1:
@@ -195,13 +204,15 @@ class _Checker:
                     if shows_product(rule, response):
                         self._products[check, top] = None
         urls = [link.url] if link.is_followed else []
-        for tag in response.page.tags if response else ():
-            reference = tag.attributes.get("href" if tag.name == "link" else "src")
-            if reference and (url := resolve_link(link.url, reference)) and url.origin == self._root.origin:
-                urls.append(url)
+        if response is not None:
+            tags = response.page.tags
+            references = (tag.attributes.get("href" if tag.name == "link" else "src") for tag in tags)
+            linked = (response.links.resolve(link.url, each) for each in references if each)
+            urls += (url for url in dict.fromkeys(linked) if url and url.origin == self._root.origin)
         for url in urls:
             path = "/"
-            for segment in url.path.split("/")[1:-1][:_MAX_DIRECTORY_DEPTH]:
+            for segment in url.path.split("/")[1:-1]:
+                # No more than `MAX_DIRECTORIES` can be checked, so a full set is reported as an omission.
                 if segment in ("", ".git") or len(self._directories) >= 10 * MAX_DIRECTORIES:
                     break
                 path += f"{segment}/"
@@ -209,11 +220,12 @@ class _Checker:
 
     async def _check_page(self, page: WebResponse) -> None:
         for check, rule in self._page_rules.items():
-            evidence = find_match(rule, page)
-            # Text in a site's template is reported only for the first page.
-            if evidence and not (page.is_html and (check, evidence) in self._page_findings):
-                self._page_findings.add((check, evidence))
-                await self._report(check, page)
+            with self._job.omissions.isolate(check.id):
+                evidence = find_match(rule, page)
+                # Text in a site's template is reported only for the first page.
+                if evidence and not (page.is_html and (check, evidence) in self._page_findings):
+                    self._page_findings.add((check, evidence))
+                    await self._report(check, page)
 
     async def _run_check(self, check: Check, directory: str) -> None:
         rule, results = self._rules[check], []
@@ -230,7 +242,9 @@ class _Checker:
         url = self._locate(directory, path)
         if (check, url) not in self._results:
             attempt = self._try_logins(check, url) if check.default_login else self._try_url(check, url, path)
-            self._results[check, url] = await attempt
+            self._results[check, url] = None
+            with self._job.omissions.isolate(f"{check.id} at {url}"):
+                self._results[check, url] = await attempt
         return self._results[check, url]
 
     async def _try_url(self, check: Check, url: Url, path: str) -> bool | None:
@@ -330,7 +344,7 @@ class _Checker:
         self,
         url: Url,
         rule: HttpRule = _PLAIN_GET,
-        max_body: int = _MAX_BODY_BYTES,
+        max_body: int = MAX_BODY_BYTES,
         *,
         is_anonymous: bool = False,
     ) -> WebResponse | None:
@@ -339,10 +353,15 @@ class _Checker:
         If the server twice closes the connection without responding, but serves other paths, it is assumed
         to block this URL on purpose, and an empty response is returned. Logins are never repeated.
         """
-        is_plain = rule.method == "GET" and not (rule.headers or is_anonymous) and max_body == _MAX_BODY_BYTES
+        is_plain = rule.method == "GET" and not (rule.headers or is_anonymous) and max_body == MAX_BODY_BYTES
         if is_plain and self._index is not None and self._index.url == url:
             return self._index
-        if self._failures >= _MAX_FAILURES or (is_plain and url in self._unanswered):
+        if self._failures >= _MAX_FAILURES:
+            if self._is_reachable:
+                note = f"The checks stopped after {_MAX_FAILURES} failed requests in a row. Scan again."
+                self._job.omissions.add(note)
+            return None
+        if is_plain and url in self._unanswered:
             return None
         send = partial(
             self._client.get,

@@ -8,34 +8,36 @@ an excluded path, and links that change state, such as a logout link.
 import asyncio
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
 from runlane.probes.html import decode_entities
 from runlane.probes.http1 import BoundedBody
-from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
+from runlane.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOptions, ProbeResult
+from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import NoHttpResponse, WebClient, web_result
+from runlane.probes.web import MAX_BODY_BYTES, MAX_SCRIPT_BYTES, NoHttpResponse, WebClient, web_result
 from runlane.tools import TOOLS
 from runlane.tools.hosts import is_under
 from runlane.tools.outcomes import JobReason
+from runlane.tools.records import MAX_LINKED_NAMES
 from runlane.tools.urls import Url
 
-MAX_DEPTH: Final = 3
-"""Maximum link distance from the root. A redirect, robots.txt entry or sitemap entry counts as one."""
+DEFAULT_DEPTH: Final = 3
+"""The link distance from the root. A redirect, robots.txt entry or sitemap entry counts as one."""
+MAX_DEPTH: Final = 20
 
 DEFAULT_PAGES: Final = 200
 MAX_PAGES: Final = 5_000
 MAX_URLS: Final = 10_000
 """The limit on reported URLs, including those not requested."""
 
-_MAX_BODY_BYTES: Final = 512 * 1024
-_MAX_NAMES: Final = 200
 _CONCURRENCY: Final = 8
 _MAX_SITEMAPS: Final = 5
+_COSTLY_PAGE_S: Final = 0.1
 _LOCATION: Final = re.compile(
     r"<(?:\w{1,20}:)?loc>(?:\s*<!\[CDATA\[([^<>]{1,4000})\]\]>\s*|([^<]{1,4000}))</", re.IGNORECASE
 )
@@ -72,18 +74,20 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
                 "content_type": response.headers.get("content-type") if response else None,
                 "depth": link.depth,
                 "source": link.source,
-                "names": find_names([response], job.target.domain) if response else [],
+                "names": find_names([response], job.target.domain, job.omissions) if response else [],
             }
         )
 
     async with WebClient(job) as client:
-        crawler = Crawler(client, job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES), report)
+        crawler = Crawler(client, job.options, report)
         await crawler.run()
     coverage: dict[str, object] = {"scope": client.start.origin}
     if crawler.hidden:
         coverage["inconclusive"] = sorted(crawler.hidden)
     result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
-    return result if crawler.problem or has_application else replace(result, reason=JobReason.NO_APPLICATION)
+    result.complete &= crawler.is_exhaustive
+    is_empty = result.complete and not has_application
+    return replace(result, reason=JobReason.NO_APPLICATION) if is_empty else result
 
 
 class Crawler:
@@ -94,16 +98,22 @@ class Crawler:
     """
 
     def __init__(
-        self, client: WebClient, max_pages: int, on_url: Callable[[Link, WebResponse | None], Awaitable[None]]
+        self,
+        client: WebClient,
+        options: ProbeOptions,
+        on_url: Callable[[Link, WebResponse | None], Awaitable[None]],
     ) -> None:
         self.problem: Inconclusive | None = None
         """The first reason why links may have been missed."""
+        self.is_exhaustive = True
+        """False if a limit or a failed page may have hidden links within the crawl's depth."""
         self.is_reachable = False
         self.hidden: set[str] = set()
         """URLs that are excluded or need authorization. Pages below them may exist unseen."""
         self._client = client
         self._start = client.start
-        self._pages_left = max_pages
+        self._pages_left = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
+        self._max_depth = options.integer("max_depth", DEFAULT_DEPTH, 1, MAX_DEPTH)
         self._on_url = on_url
         self._found = {self._start}
         self._refusal: WebResponse | None = None
@@ -111,19 +121,40 @@ class Crawler:
     async def run(self) -> None:
         others = (Link(url, "start") for url in self._client.start_urls)
         level = [Link(self._start, "start"), *self._take_new(others, 0)]
-        for depth in range(1, MAX_DEPTH + 2):
+        for depth in range(1, self._max_depth + 2):
             current, level = level, []
             for offset in range(0, len(current), _CONCURRENCY):
                 links = await self._visit(current[offset : offset + _CONCURRENCY])
                 if (depth, offset) == (1, 0):
                     links = await self._read_indexes() + links
-                if depth <= MAX_DEPTH:
-                    level += self._take_new(links, depth)
+                level += self._take_new(links, depth)
+        if level:
+            note = f"Pages more than {self._max_depth} links deep were not crawled. Raise max_depth."
+            self._client.omissions.add(note, *(link.url for link in level))
+        self.is_exhaustive &= not self._client.omissions.has_failure
         if self.problem is None and self._refusal is not None:
             self.problem = await self._client.find_ban(self._refusal)
 
     def _note(self, reason: JobReason, detail: str) -> None:
         self.problem = self.problem or Inconclusive(reason, detail)
+
+    def _omit(self, note: str, *subjects: object) -> None:
+        self.is_exhaustive = False
+        self._client.omissions.add(note, *subjects)
+
+    @asynccontextmanager
+    async def _reading(self, url: Url, response: WebResponse | None) -> AsyncIterator[None]:
+        """Confine the errors and the processor time of reading one response to this job and page."""
+        started = time.thread_time()
+        with self._client.omissions.isolate(url):
+            yield
+            if response and (response.page.is_truncated or response.links.is_exhausted):
+                self._omit(
+                    "The page is too large to read all of its links. Pass the others in start_urls.", url
+                )
+        # The jobs of a process share one thread, so the others get as much time as a costly page took.
+        spent_s = time.thread_time() - started
+        await asyncio.sleep(spent_s if spent_s > _COSTLY_PAGE_S else 0)
 
     def _take_new(self, links: Iterable[Link], depth: int) -> Iterator[Link]:
         """Yield the same-origin links that have not been seen yet, up to `MAX_URLS` in total."""
@@ -131,7 +162,7 @@ class Crawler:
             if link.url.origin != self._start.origin or link.url in self._found:
                 continue
             if len(self._found) >= MAX_URLS:
-                self._note(JobReason.INCOMPLETE, f"The crawl stopped at its limit of {MAX_URLS} URLs.")
+                self._omit(f"The crawl stopped at its limit of {MAX_URLS} URLs. Narrow it with start_urls.")
                 break
             self._found.add(link.url)
             yield replace(link, depth=depth)
@@ -143,10 +174,11 @@ class Crawler:
         found: list[Link] = []
         for link, visit in zip(links, visits, strict=True):
             response = visit.result()
-            if self.is_reachable:
-                await self._on_url(link, response)
-            found += find_links(response) if response else ()
-            await asyncio.sleep(0)  # Parsing large pages must not starve the other jobs.
+            async with self._reading(link.url, response):
+                if self.is_reachable:
+                    with self._client.omissions.isolate(link.url):
+                        await self._on_url(link, response)
+                found += find_links(response) if response else ()
         return found
 
     async def _follow(self, link: Link) -> WebResponse | None:
@@ -157,29 +189,32 @@ class Crawler:
                 self.hidden.add(str(link.url))
             return None
         if self._pages_left <= 0:
-            self._note(JobReason.INCOMPLETE, "The crawl stopped at its page limit. Raise max_pages.")
+            self._omit("The crawl stopped at its page limit. Raise max_pages.")
             return None
         self._pages_left -= 1
-        response = await self._get(link.url)
+        response = await self._get(link.url, MAX_SCRIPT_BYTES if link.source == "script" else MAX_BODY_BYTES)
         if response is not None and (response.is_refusal or response.status == 401):
             self.hidden.add(str(link.url))
             self._refusal = response if response.is_refusal else self._refusal
         return response
 
-    async def _get(self, url: Url) -> WebResponse | None:
-        try:
-            response = await self._client.get(url, _MAX_BODY_BYTES)
-        except EgressDenied:
-            return None
-        except NoHttpResponse as error:
-            self._note(JobReason.INCOMPLETE if self.is_reachable else error.inconclusive.reason, str(error))
+    async def _get(self, url: Url, max_body: int = MAX_BODY_BYTES) -> WebResponse | None:
+        response = None
+        with self._client.omissions.isolate(url), suppress(EgressDenied):
+            try:
+                response = await self._client.get(url, max_body)
+            except NoHttpResponse as error:
+                self._note(
+                    JobReason.INCOMPLETE if self.is_reachable else error.inconclusive.reason, str(error)
+                )
+        if response is None:
             return None
         if self.problem and not self.is_reachable:
             self.problem = replace(self.problem, reason=JobReason.INCOMPLETE)
         self.is_reachable = True
         self.problem = self.problem or response.inconclusive
         if response.is_truncated and (response.is_html or response.content_type.endswith("/xml")):
-            self._note(JobReason.INCOMPLETE, f"Only the first {_MAX_BODY_BYTES} bytes of {url} were read.")
+            self.is_exhaustive = False
         return response
 
     async def _read_indexes(self) -> list[Link]:
@@ -188,12 +223,13 @@ class Crawler:
         if not self.is_reachable:
             return []
         links, sitemaps = [], [replace(self._start, path="/sitemap.xml", query="")]
-        for kind, value in _robots_lines(robots) if robots is not None and robots.status == 200 else ():
-            if url := resolve_link(self._start, value.partition("*")[0].rstrip("$")):
-                if kind == "sitemap":
-                    sitemaps.append(url)
-                else:
-                    links.append(Link(url, "robots"))
+        if robots is not None and robots.status == 200:
+            async with self._reading(robots.url, robots):
+                for kind, url in _read_robots(robots):
+                    if kind == "sitemap":
+                        sitemaps.append(url)
+                    else:
+                        links.append(Link(url, "robots"))
         return links + [Link(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
 
     async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
@@ -203,16 +239,31 @@ class Crawler:
             if url.origin != self._start.origin or url in seen:
                 continue
             if len(seen) >= _MAX_SITEMAPS:
-                self._note(JobReason.INCOMPLETE, f"Only the first {_MAX_SITEMAPS} sitemaps were read.")
+                self._omit(
+                    f"Only the first {_MAX_SITEMAPS} sitemaps were read. Pass other pages in start_urls."
+                )
                 break
             seen.add(url)
             response = await self._get(url)
             if response is not None and response.redirect is not None:
                 queue.append(response.redirect)
             elif response is not None and response.status == 200:
-                text = _sitemap_text(response)
-                (queue if "sitemapindex" in text[:2_000] else found).extend(_sitemap_urls(url, text))
+                async with self._reading(url, response):
+                    text = self._unpack_sitemap(response)
+                    (queue if "sitemapindex" in text[:2_000] else found).extend(_read_sitemap(response, text))
         return found
+
+    def _unpack_sitemap(self, response: WebResponse) -> str:
+        if not response.body.startswith(b"\x1f\x8b"):
+            return response.text
+        body, is_whole = BoundedBody(MAX_BODY_BYTES, "gzip"), False
+        with suppress(ValueError):
+            is_whole = body.feed(response.body) and not response.is_truncated
+        if not is_whole:
+            self._omit(
+                "The sitemap is damaged or too large. Pass its other pages in start_urls.", response.url
+            )
+        return body.value().decode(errors="replace")
 
 
 def find_links(response: WebResponse) -> list[Link]:
@@ -224,7 +275,7 @@ def find_links(response: WebResponse) -> list[Link]:
         reference, source, is_followed = tag.refresh_url, "link", True
         match tag.name:
             case "base":
-                base = resolve_link(response.url, attributes.get("href", "")) or base
+                base = response.links.resolve(response.url, attributes.get("href", "")) or base
             case "a" | "area":
                 reference = attributes.get("href")
                 is_marked = any(attributes.get(name, "get").lower() != "get" for name in _ACTION_ATTRIBUTES)
@@ -236,14 +287,14 @@ def find_links(response: WebResponse) -> list[Link]:
             case "form":
                 reference, source = attributes.get("action", ""), "form"
                 is_followed = attributes.get("method", "get").strip().lower() == "get"
-        if reference is not None and (url := resolve_link(base, reference)):
+        if reference is not None and (url := response.links.resolve(base, reference)):
             links.append(Link(url, source, is_followed))
     if response.redirect is not None:
         links.append(Link(response.redirect, "link"))
-    return links
+    return list(dict.fromkeys(links))
 
 
-def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str]:
+def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: Omissions) -> list[str]:
     """Return the subdomains of `domain` that appear in the headers or bodies of these HTTP responses.
 
     The host of the first response is left out.
@@ -256,28 +307,24 @@ def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str
         for text in (*response.headers.values(), response.body.decode("latin-1"))
         for name in _HOST.findall(text.lower())
     }
-    return sorted(name for name in names - {responses[0].url.host} if is_under(name, domain))[:_MAX_NAMES]
+    found = sorted(name for name in names - {responses[0].url.host} if is_under(name, domain))
+    if len(found) > MAX_LINKED_NAMES:
+        note = f"Only {MAX_LINKED_NAMES} of the host names in the page are stored. Add the others as targets."
+        omissions.add(note, responses[0].url)
+    return found[:MAX_LINKED_NAMES]
 
 
-def _robots_lines(response: WebResponse) -> list[tuple[str, str]]:
-    if response.page.tags:
-        return []
-    matches = (_ROBOTS_LINE.match(line.strip()) for line in response.text.splitlines()[:5_000])
-    return [(match[1].lower(), match[2]) for match in matches if match]
+def _read_robots(response: WebResponse) -> Iterator[tuple[str, Url]]:
+    """Yield the lower-case directive and the URL of each line of a robots.txt."""
+    for line in () if response.page.tags else response.text.splitlines():
+        match = _ROBOTS_LINE.match(line.strip())
+        if match and (url := response.links.resolve(response.url, match[2].partition("*")[0].rstrip("$"))):
+            yield match[1].lower(), url
 
 
-def _sitemap_text(response: WebResponse) -> str:
-    if not response.body.startswith(b"\x1f\x8b"):
-        return response.text
-    body = BoundedBody(_MAX_BODY_BYTES, "gzip")
-    with suppress(ValueError):
-        body.feed(response.body)
-    return body.value().decode(errors="replace")
-
-
-def _sitemap_urls(base: Url, text: str) -> Iterator[Url]:
-    for literal, escaped in _LOCATION.findall(text)[:MAX_URLS]:
-        if url := resolve_link(base, literal or decode_entities(escaped)):
+def _read_sitemap(response: WebResponse, text: str) -> Iterator[Url]:
+    for literal, escaped in _LOCATION.findall(text):
+        if url := response.links.resolve(response.url, literal or decode_entities(escaped)):
             yield url
 
 

@@ -16,7 +16,7 @@ from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
 from runlane.probes.technologies import find_technologies
-from runlane.probes.tls import describe_session
+from runlane.probes.tls import describe_session, note_certificate_omissions
 from runlane.probes.web import (
     NoHttpResponse,
     OtherProtocol,
@@ -33,7 +33,6 @@ from runlane.tools.urls import Url
 MAX_REDIRECTS: Final = 5
 """The most redirects to follow. The egress policy checks each of them."""
 
-_MAX_ICON_BYTES: Final = 256 * 1024
 _FALLBACK_PATH: Final = "/robots.txt"
 _VERSION_PATHS: Final = ("/version", "/v2/")
 """Where etcd and container registries identify themselves. Tomcat and Spring do so on their error pages."""
@@ -61,7 +60,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
                 return web_result(coverage, error.inconclusive, reachable=is_reachable)
             chain, problem = await follow_redirects(client, response)
             await emit(await _build_record(client, chain, job.target.domain))
-            return web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
+            result = web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
+            return replace(result, complete=False) if job.omissions.has_failure else result
     return web_result(coverage if was_dropped else coverage | {"is_http": False}, problem, reachable=True)
 
 
@@ -93,8 +93,13 @@ async def follow_redirects(
     the real page, such as a firewall block or a server error, and is None if nothing did.
     """
     chain = [first]
-    while len(chain) <= MAX_REDIRECTS and (location := _next_location(chain[-1])) is not None:
+    while (location := _next_location(chain[-1])) is not None:
         if same_origin and location.origin != first.url.origin:
+            break
+        if len(chain) > MAX_REDIRECTS:
+            if all(response.url != location for response in chain):  # A loop hides no page.
+                note = f"Only {MAX_REDIRECTS} redirects were followed. Scan the final URL."
+                client.omissions.add(note, first.url)
             break
         try:
             chain.append(await client.get(location))
@@ -121,29 +126,31 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     same_host = [response for response in chain if response.url.host == first.url.host]
     same_origin = [response for response in chain if response.url.origin == first.url.origin]
     length = first.headers.get("content-length", "")
-    return {
+    record: dict[str, object] = {
         "url": str(first.url),
         "scheme": first.url.scheme,
         "host": first.url.host,
         "port": first.url.port,
         "path": first.url.path,
         "status": first.status,
-        "title": final.page.title,
         "server": first.headers.get("server"),
         "content_type": first.headers.get("content-type"),
         "content_length": int(length) if length.isascii() and length.isdigit() and len(length) < 19 else None,
         "headers": {name[:200]: value[:4_000] for name, value in list(first.headers.items())[:100]},
         "redirects": [{"url": str(hop.url), "status": hop.status} for hop in hops[:MAX_REDIRECTS]],
         "final_url": str(final.url),
-        "technologies": find_technologies(
-            [*same_host, *await _request_version_paths(client, same_origin[-1])]
-        ),
-        "names": find_names(chain, domain),
         "body_sha256": None if first.error else hashlib.sha256(first.body).hexdigest(),
-        "favicon_sha256": await _hash_icon(client, same_origin[-1]),
         "tls": describe_session(first.tls, datetime.now(UTC)) if first.tls else None,
         "response_ms": first.elapsed_ms,
     }
+    note_certificate_omissions(record["tls"], first.url, client.omissions)
+    with client.omissions.isolate(final.url):
+        record["title"] = final.page.title
+        record["names"] = find_names(chain, domain, client.omissions)
+        versions = await _request_version_paths(client, same_origin[-1])
+        record["technologies"] = find_technologies([*same_host, *versions])
+        record["favicon_sha256"] = await _hash_icon(client, same_origin[-1])
+    return record
 
 
 async def _request_version_paths(client: WebClient, root: WebResponse) -> list[WebResponse]:
@@ -163,7 +170,7 @@ async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
     if url is None or url.origin != response.url.origin:
         return None
     try:
-        favicon = await client.get(url, _MAX_ICON_BYTES)
+        favicon = await client.get(url)
     except (EgressDenied, NoHttpResponse):
         return None
     if favicon.status != 200 or favicon.is_html or favicon.is_truncated or not favicon.body:

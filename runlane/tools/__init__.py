@@ -144,7 +144,7 @@ _nmap_follow_up = partial(
 
 
 _ALL: Final = (
-    Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=120, parallelism=5),
+    Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=600, parallelism=5),
     Tool(
         "portprobe",
         Category.PORTS_SCANNER,

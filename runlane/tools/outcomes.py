@@ -25,6 +25,7 @@ class JobReason(StrEnum):
     NO_APPLICATION = "no_application"  # the crawl saw only errors or a server's default page
     NO_SCREENSHOT = "no_screenshot"
     INCOMPLETE = "incomplete"  # a limit was reached, or part of the result was lost
+    PARTLY_FAILED = "partly_failed"  # one port, page or check raised an unexpected error
 
 
 def parse_reason(value: object) -> JobReason | None:

@@ -11,7 +11,7 @@ from runlane.tools.urls import DEFAULT_PORTS, Url, parse_url
 
 MAX_EXCLUDED_PATHS: Final = 100
 MAX_START_URLS: Final = 1_000
-MAX_KNOWN_FINDINGS: Final = 200
+MAX_KNOWN_FINDINGS: Final = 3_000
 """The limit on a job's `known_findings`. A list of this length may be partial."""
 
 _SESSION_WORDS: Final = (

@@ -25,7 +25,10 @@ T = TypeVar("T")
 
 MAX_KNOWN_NAMES: Final = 3_000
 """Names that one subdomain job is asked to resolve again. They must fit into a probe's input line."""
-MAX_LINKED_NAMES: Final = 200
+MAX_LINKED_NAMES: Final = 1_000
+MAX_CERTIFICATE_NAMES: Final = 1_000
+MAX_DNS_VALUES: Final = 200
+"""The values that are stored per name and record type."""
 MAX_EVIDENCE_LENGTH: Final = 4_000
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of a screenshot. One of 1280×800 pixels rarely needs a quarter of this."""
@@ -236,7 +239,7 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
     present = {
         kind: tuple(sorted(set(values)))
         for kind in RECORD_TYPES
-        if kind in records.values and (values := records.texts(kind, limit=2_000, count=200))
+        if kind in records.values and (values := records.texts(kind, limit=2_000, count=MAX_DNS_VALUES))
     }
     return SubdomainRecord(name, present, absent=bool(fields.flag("absent")) and not present)
 
@@ -423,7 +426,7 @@ def _parse_certificate(fields: Fields | None) -> Certificate | None:
         cipher=fields.excerpt("cipher", 100),
         subject_cn=fields.excerpt("subject_cn", 300),
         issuer_cn=fields.excerpt("issuer_cn", 300),
-        san=fields.texts("san", 300, 500),
+        san=fields.texts("san", 300, MAX_CERTIFICATE_NAMES),
         not_before=fields.time_or_none("not_before"),
         not_after=fields.time_or_none("not_after"),
         serial=fields.excerpt("serial", 100),

@@ -44,6 +44,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.NO_APPLICATION: "No application was found. If it is under a path, scan that URL",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
     JobReason.INCOMPLETE: "The result is incomplete",
+    JobReason.PARTLY_FAILED: "A port, page or check failed with an unexpected error",
     OUT_OF_SCOPE: "Excluded, or outside the allowed networks",
     QUARANTINED: "The job repeatedly crashed its worker",
     NO_WORKER: "No worker that may scan the host has the tool",

@@ -33,6 +33,7 @@ _CRAWL_OPTIONS: Final = {
     "start_urls": START_URLS,
     "headers": HEADERS,
     "max_pages": integer(1, 5_000),
+    "max_depth": integer(1, 20),
 }
 _SELECTION_OPTIONS: Final = dict.fromkeys(("only", "skip"), word_list())
 _CHECK_OPTIONS: Final = {

@@ -187,7 +187,11 @@ def test_scan_of_small_lab_matches_the_manifest(small: Scan) -> None:
 def test_every_job_completes(full: Scan, tool: str) -> None:
     outcomes = {(result["outcome"], result["error"], result["complete"]) for result in full.done[tool]}
 
-    assert outcomes == {("completed", None, True)}
+    cut_off = {
+        each for each in outcomes if re.search(r"/calendar\S+: Pages more than 3 links", each[1] or "")
+    }
+    assert outcomes - cut_off == {("completed", None, True)}
+    assert len(cut_off) == (tool in ("webcrawl", "webcheck"))  # The lab's calendar has no end.
 
 
 def test_names_have_the_records_of_the_zone(full: Scan) -> None:

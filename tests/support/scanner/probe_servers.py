@@ -36,8 +36,8 @@ async def run_job(
         records.append(record)
 
     fields = {"target": {"kind": "host", **target}, "options": {"allow": LOOPBACK, **options}}
-    done = await probe(parse_job("job", fields, 60.0), emit)
-    return records, done
+    job = parse_job("job", fields, 60.0)
+    return records, job.omissions.annotate(await probe(job, emit))
 
 
 @dataclass(frozen=True)

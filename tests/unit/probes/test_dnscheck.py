@@ -74,11 +74,13 @@ async def test_dns_findings(resolver: str, host: str, expected: list[str]) -> No
     assert done.coverage == {"host": host, "checks": ["dangling-cname", "open-zone-transfer", "stale-cname"]}
 
 
-@pytest.mark.parametrize("label", ["blog", "loop", "broken"])
-async def test_failed_lookup_is_inconclusive(resolver: str, label: str) -> None:
+@pytest.mark.parametrize(
+    ("label", "answered"), [("blog", ["open-zone-transfer"]), ("loop", []), ("broken", [])]
+)
+async def test_failed_lookup_is_inconclusive(resolver: str, label: str, answered: list[str]) -> None:
     records, done = await run_job(dnscheck.run_job, {"host": f"{label}.closed.test"}, resolver=resolver)
 
-    assert (records, done.coverage["checks"], done.reason) == ([], [], JobReason.INCOMPLETE)
+    assert (records, done.coverage["checks"], done.reason) == ([], answered, JobReason.INCOMPLETE)
 
 
 async def test_aliases_are_found_whatever_their_target(resolver: str) -> None:
