@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 import os
+import random
 import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
@@ -21,7 +22,6 @@ from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
 from temporalio.client import Client
-from temporalio.service import RPCError, RPCStatusCode
 from xdist.scheduler import LoadFileScheduling
 
 from runlane.db.connection import Pool, open_pool
@@ -32,7 +32,9 @@ from runlane.settings import Settings
 from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 from tests.support.factories import insert_workspace
+from tests.support.reruns import checking_invariants
 from tests.support.servers.sources import WHEELS
+from tests.support.temporal_namespaces import TemporalNamespaces
 
 # Disable time limits, which fail on a busy machine.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -52,16 +54,12 @@ E2E_GROUPS = {
 The groups take about equally long. Tests that saturate the CPU are in one group, so that they never overlap.
 """
 FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
-BROWSER_AND_CONTAINER_PATHS = (
-    "tests/integration/console/test_accessibility.py",
-    "tests/integration/console/test_browser.py",
-    "tests/integration/containers/",
-    "tests/integration/lab/test_browser.py",
-)
-"""These tests run in one worker, so that they never overlap.
+CONTAINER_TESTS = "tests/integration/containers/"
+"""These tests run in one worker, so that they share one container engine and its images."""
 
-Container networks add interfaces to the host, and Chromium then aborts requests with ERR_NETWORK_CHANGED.
-"""
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="Run the test files in a random order.")
 
 
 def pytest_configure() -> None:
@@ -79,7 +77,7 @@ def pytest_configure() -> None:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run slow end-to-end tests late, because their processes would starve tests that use short timeouts.
 
     Synchronous unit tests have no such timeouts. They go last, to use the CPU time that those leave idle.
@@ -91,7 +89,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             return 2
         return int(all(map(item.get_closest_marker, ("e2e", "slow"))))
 
-    items.sort(key=lambda item: (phase(item), item.path))
+    paths = sorted({item.path for item in items})
+    if (seed := config.getoption("shuffle")) is not None:
+        random.Random(seed).shuffle(paths)
+    positions = {path: position for position, path in enumerate(paths)}
+    items.sort(key=lambda item: (phase(item), positions[item.path]))
 
 
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
@@ -101,7 +103,7 @@ class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no 
         path = nodeid.partition("::")[0]
         if path.startswith("tests/e2e/") and path != FAST_E2E_FILE:
             return f"e2e-{E2E_GROUPS.get(Path(path).stem, 'waiting')}"
-        return "browsers-and-containers" if path.startswith(BROWSER_AND_CONTAINER_PATHS) else path
+        return "containers" if path.startswith(CONTAINER_TESTS) else path
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
@@ -229,7 +231,9 @@ async def database(
     """An empty, migrated database. Invariants are checked afterwards, unless marked `breaks_invariants`."""
     yield await database_recycler.acquire()
     is_exempt = request.node.get_closest_marker("breaks_invariants") is not None
-    assert not await database_recycler.release(check_invariants=not is_exempt)
+    violations = await database_recycler.release(check_invariants=not is_exempt)
+    with checking_invariants():
+        assert not violations
 
 
 @pytest.fixture
@@ -278,32 +282,27 @@ async def redis(redis_server: str) -> AsyncIterator[Redis]:
 
 
 @pytest_asyncio.fixture(scope="session")
-async def temporal_client(stack: Stack) -> Client:
-    return await Client.connect(stack.urls.temporal_address)
+async def temporal_namespaces(stack: Stack) -> TemporalNamespaces:
+    return TemporalNamespaces(await Client.connect(stack.urls.temporal_address))
 
 
 @pytest_asyncio.fixture
-async def idle_temporal(temporal_client: Client) -> None:
-    """Terminate workflows left by earlier tests, whose retries would occupy this test's workers."""
-    async for workflow in temporal_client.list_workflows("ExecutionStatus = 'Running'"):
-        try:
-            await temporal_client.get_workflow_handle(workflow.id, run_id=workflow.run_id).terminate()
-        except RPCError as error:
-            if error.status is not RPCStatusCode.NOT_FOUND:  # The list can include finished workflows.
-                raise
-
-
-@pytest.fixture
-def settings(
-    stack: Stack, idle_temporal: None, database: Database, redis: Redis, redis_server: str, tmp_path: Path
+async def settings(
+    stack: Stack,
+    temporal_namespaces: TemporalNamespaces,
+    database: Database,
+    redis: Redis,
+    redis_server: str,
+    tmp_path: Path,
 ) -> Settings:
-    """Settings of a process on the test's database and Redis database."""
+    """Settings of a process on the test's database, Redis database and Temporal namespace."""
     values = {k.removeprefix("RUNLANE_").lower(): v for k, v in stack.environment().items()}
     values |= {
         "database_url": database.owner,
         "database_api_url": database.api,
         "database_system_url": database.system,
         "redis_url": f"{redis_server}/{TEST_REDIS_DB}",
+        "temporal_namespace": await temporal_namespaces.acquire(),
         "state_dir": str(tmp_path / "state"),
         "stream_max_length": "100000",
     }

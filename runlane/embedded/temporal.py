@@ -82,22 +82,7 @@ class TemporalServer(EmbeddedServer):
             raise StackError(
                 f"Another process is listening on Temporal's port {port}. Stop that process and try again."
             )
-        await self._add_search_attributes()
-
-    async def _add_search_attributes(self) -> None:
-        """Register missing search attributes. `--search-attribute` has no effect on an existing database."""
-        operator, namespace = (await Client.connect(self.address)).operator_service, names.TEMPORAL_NAMESPACE
-        known = await operator.list_search_attributes(
-            ListSearchAttributesRequest(namespace=namespace), retry=True
-        )
-        missing = {
-            name: IndexedValueType.Value(f"INDEXED_VALUE_TYPE_{kind.replace('List', '_List').upper()}")
-            for name, kind in SEARCH_ATTRIBUTES.items()
-            if name not in known.custom_attributes
-        }
-        if missing:
-            request = AddSearchAttributesRequest(namespace=namespace, search_attributes=missing)
-            await operator.add_search_attributes(request, retry=True)
+        await add_search_attributes(await Client.connect(self.address), names.TEMPORAL_NAMESPACE)
 
     async def _ready(self) -> None:
         await check_listening(self.state.port("temporal"))
@@ -109,6 +94,22 @@ class TemporalServer(EmbeddedServer):
                 await client.count_workflows(f"{names.SA_RUN_STATUS} = 'none'")
         except (RPCError, RuntimeError, TimeoutError) as error:
             raise errors.Unavailable(f"Temporal is not ready: {error}") from error
+
+
+async def add_search_attributes(client: Client, namespace: str) -> None:
+    """Register missing search attributes. `--search-attribute` has no effect on an existing database."""
+    operator = client.operator_service
+    known = await operator.list_search_attributes(
+        ListSearchAttributesRequest(namespace=namespace), retry=True
+    )
+    missing = {
+        name: IndexedValueType.Value(f"INDEXED_VALUE_TYPE_{kind.replace('List', '_List').upper()}")
+        for name, kind in SEARCH_ATTRIBUTES.items()
+        if name not in known.custom_attributes
+    }
+    if missing:
+        request = AddSearchAttributesRequest(namespace=namespace, search_attributes=missing)
+        await operator.add_search_attributes(request, retry=True)
 
 
 def _is_listening(pid: int, port: int) -> bool:

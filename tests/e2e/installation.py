@@ -37,6 +37,7 @@ from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
 from tests.replay.description import describe
 from tests.support.registry.run_harness import wait_for_workflow
+from tests.support.reruns import checking_invariants
 
 log = structlog.get_logger(__name__)
 
@@ -257,9 +258,10 @@ class Installation:
         redis: Redis = Redis.from_url(settings.redis_url, protocol=2, **tls)
         try:
             violations = await remaining_problems(lambda: self._violations(redis), IDLE_TIMEOUT_S)
-            assert not violations, violations
-            for run_id in run_ids:
-                await self._assert_one_terminal_event(redis, run_id)
+            with checking_invariants():
+                assert not violations, violations
+                for run_id in run_ids:
+                    await self._assert_one_terminal_event(redis, run_id)
         finally:
             await redis.aclose()
         assert not (remaining := await remaining_problems(self._processes, EXIT_TIMEOUT_S)), remaining

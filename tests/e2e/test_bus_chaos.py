@@ -8,7 +8,7 @@ import pytest
 from runlane.embedded.fork_server import ForkServer
 from tests.chaos.bus_run import BusPlan, open_bus_run
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]
 
 SEED = 2_028
 EVENTS = 3_000

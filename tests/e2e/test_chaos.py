@@ -12,7 +12,7 @@ from tests.chaos.registry_run import Plan, RegistryChaosRun
 from tests.chaos.timings import measure_times
 from tests.e2e.installation import open_installation
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]
 
 SEED = 2_026
 INJECTIONS = 30

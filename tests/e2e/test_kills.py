@@ -11,7 +11,7 @@ import pytest_asyncio
 from runlane.embedded.fork_server import ForkServer
 from tests.e2e.installation import Installation, open_installation, until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]
 
 PROCESSES = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
 GROUPS = [("postgres",), ("temporal", "valkey"), ("api", "gateway"), ("scan", "lanes")]

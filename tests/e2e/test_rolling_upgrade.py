@@ -18,7 +18,7 @@ from tests.e2e.installation import Installation, open_installation, reserve_port
 from tests.e2e.rolling_upgrade import SHORT_HEARTBEATS, STARTUP_TIMEOUT_S, Callers, Upgrade, load_balancer
 from tests.support.factories import insert_target
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]
 
 HOST = "host"
 """The scan worker that connects through the load balancers."""

@@ -7,7 +7,7 @@ import pytest
 from runlane.embedded.fork_server import ForkServer
 from tests.chaos.work_run import WorkPlan, run_work_chaos
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]
 
 
 async def test_graph_completes_once_and_in_order_despite_worker_kills(

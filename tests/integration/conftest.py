@@ -80,7 +80,7 @@ async def terminal(api: ApiHarness, caller: Caller, tmp_path: Path) -> AsyncIter
 @pytest_asyncio.fixture
 async def idle_harness(settings: Settings, pool: Pool, workspace_id: UUID) -> RunHarness:
     """A workspace for runs, without any Temporal worker."""
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     storage = Storage(settings.storage)
     return RunHarness(pool, settings.database_url, client, storage, workspace_id)
 

@@ -21,6 +21,7 @@ from workflows.shard import StepShard
 _HOST_DETAILS: Final = re.compile(r'"stackTrace"|Traceback|\.py\b|://|password|"\d+@')
 
 
+@pytest.mark.invariant
 @pytest.mark.parametrize("name", STORED)
 async def test_stored_history_replays(name: str) -> None:
     await replay(STORED[name])

@@ -5,7 +5,7 @@ test has changed its schema, privileges or planner statistics, or has stored a l
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from io import BytesIO
@@ -45,11 +45,12 @@ SELECT count(*), sum(hashxid(xmin)) FROM (
 """
 _RELATIONS_VERSION: Final = "SELECT count(*), sum(hashxid(xmin)) FROM pg_class"
 """Separate from the other catalogs, because a reset changes it."""
-_USED_TABLES: Final = """
-SELECT relname, reltuples,
-  greatest(bytes, (SELECT max(pg_relation_size(indexrelid)) FROM pg_index WHERE indrelid = c.oid)) AS bytes
-FROM pg_class c, pg_relation_size(oid) bytes
-WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND (bytes > 0 OR reltuples >= 0)
+_TABLES: Final = """
+SELECT relname, reltuples >= 0 AS is_analyzed, pg_relation_size(oid) AS bytes
+FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
+"""
+_LARGEST_RELATION: Final = """
+SELECT max(pg_relation_size(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace
 """
 _LOCKED_RELATIONS: Final = """
 SELECT array_agg(relation::regclass::text) FROM pg_locks WHERE pid = pg_backend_pid() AND relation IS NOT NULL
@@ -122,7 +123,8 @@ class Database:
 class DatabaseRecycler:
     """Lends a database in the template's state to one test at a time.
 
-    Without `can_reset`, the database is reused only if the test changed no table.
+    After a test, all tables are emptied and the template's rows are copied back. Without `can_reset`, for a
+    template with many rows, the database is reused only if it still has exactly those rows.
     """
 
     def __init__(self, stack: Stack, template: str, *, can_reset: bool = True) -> None:
@@ -137,7 +139,7 @@ class DatabaseRecycler:
         self._earlier_tasks: set[asyncio.Task[object]] = set()
         self._catalog_version: asyncpg.Record | None = None
         self._relations_version: asyncpg.Record | None = None
-        self._table_versions: dict[str, tuple[int, float, str | None]] = {}
+        self._contents: list[asyncpg.Record] = []
         self._seed_rows: dict[str, bytes] = {}
         self._reset_sequences = ""
         self._invariant_inputs: dict[invariants.Invariant, set[str]] = {}
@@ -170,14 +172,16 @@ class DatabaseRecycler:
             or await conn.fetchrow(_CATALOG_VERSION) != self._catalog_version
         ):
             return await invariants.check(conn, None, at_rest=False) if check_invariants else []
-        versions = await self._read_table_versions()
-        changed = {name for name, _ in versions.items() ^ self._table_versions.items()}
-        violations = await self._check_invariants(changed) if check_invariants else []
-        is_small = all(versions[name][0] <= MAX_REUSED_RELATION_BYTES for name in changed & versions.keys())
-        if not changed or (is_small and self._can_reset):
-            await self._reset(changed)
-            # VACUUM cannot truncate a table that autovacuum uses. New rows would then not change its size.
-            self._is_clean = self._table_versions.keys() <= self._seed_rows.keys()
+        tables = await conn.fetch(_TABLES)
+        if not self._can_reset and await self._read_contents(tables) == self._contents:
+            self._is_clean = True
+            await self._reset_counters()
+            return []
+        violations = await self._check_invariants(_names_with_pages(tables)) if check_invariants else []
+        if self._can_reset and await conn.fetchval(_LARGEST_RELATION) <= MAX_REUSED_RELATION_BYTES:
+            await self._reset(tables)
+            # VACUUM cannot truncate a table that autovacuum uses, and its size would affect query plans.
+            self._is_clean = _names_with_pages(await conn.fetch(_TABLES)) == self._seed_rows.keys()
         return violations
 
     async def aclose(self) -> None:
@@ -229,30 +233,28 @@ class DatabaseRecycler:
     async def _copy_template(self) -> None:
         self._name = await _copy_database(self._stack, self._template)
         conn = await self._connection()
-        if not self._seed_rows:
-            for row in await conn.fetch(_USED_TABLES):
-                rows = BytesIO()
-                if self._can_reset:
-                    await conn.copy_from_table(row["relname"], output=rows)
-                self._seed_rows[row["relname"]] = rows.getvalue()
-            self._reset_sequences = await conn.fetchval(_RESET_SEQUENCES)
-        self._table_versions = await self._read_table_versions()
+        tables = await conn.fetch(_TABLES)
+        self._reset_sequences = await conn.fetchval(_RESET_SEQUENCES)
+        if not self._can_reset:
+            self._contents = await self._read_contents(tables)
+        elif not self._seed_rows:
+            for name in _names_with_pages(tables):
+                await conn.copy_from_table(name, output=(rows := BytesIO()))
+                self._seed_rows[name] = rows.getvalue()
         self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
         self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
 
-    async def _read_table_versions(self) -> dict[str, tuple[int, float, str | None]]:
-        """Return the size, row estimate and (for seeded tables) row checksum of each table that is in use."""
-        conn = await self._connection()
+    async def _read_contents(self, tables: Sequence[asyncpg.Record]) -> list[asyncpg.Record]:
+        """Return the size and a checksum of the row versions of each table that is not empty."""
         checksums = " UNION ALL ".join(
-            f"SELECT '{table}', count(*) || ':' || sum(hashxid(xmin)) FROM {table}"  # noqa: S608
-            for table in self._seed_rows
+            f"SELECT '{name}', {size}, count(*), sum(hashxid(xmin)) FROM {name}"  # noqa: S608
+            for name, _, size in tables
+            if size
         )
-        rows = dict(map(tuple, await conn.fetch(checksums)))
-        tables = await conn.fetch(_USED_TABLES)
-        return {name: (size, estimate, rows.get(name)) for name, estimate, size in tables}
+        return await (await self._connection()).fetch(f"{checksums} ORDER BY 1")
 
-    async def _check_invariants(self, changed: set[str]) -> list[invariants.Violation]:
-        """Check the invariants that read a changed table. The others hold as in the template."""
+    async def _check_invariants(self, used: set[str]) -> list[invariants.Violation]:
+        """Check the invariants that read one of the `used` tables. The others read only empty tables."""
         conn = await self._connection()
         violations = []
         for invariant in _INVARIANTS:
@@ -260,24 +262,32 @@ class DatabaseRecycler:
                 async with conn.transaction():
                     violations += await invariants._check_one(conn, invariant)
                     self._invariant_inputs[invariant] = set(await conn.fetchval(_LOCKED_RELATIONS))
-            elif self._invariant_inputs[invariant] & changed:
+            elif self._invariant_inputs[invariant] & used:
                 violations += await invariants._check_one(conn, invariant)
         return violations
 
-    async def _reset(self, tables: Collection[str]) -> None:
+    async def _reset(self, tables: Sequence[asyncpg.Record]) -> None:
         conn = await self._connection()
-        if tables:
-            # TRUNCATE would cascade to nearly every table and recreate hundreds of files.
-            await conn.execute(";".join(f"DELETE FROM {table}" for table in tables))  # noqa: S608
-            await conn.execute(f"VACUUM (SKIP_DATABASE_STATS, PROCESS_TOAST false) {', '.join(tables)}")
-            # The planner treats a table that is known to be empty differently from a new one.
-            await conn.execute(_CLEAR_STATISTICS, list(tables))
-            for table in self._seed_rows.keys() & tables:
-                await conn.copy_to_table(table, source=BytesIO(self._seed_rows[table]))
-            self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
-            self._table_versions = await self._read_table_versions()
+        # TRUNCATE would recreate hundreds of files.
+        await conn.execute(";".join(f"DELETE FROM {name}" for name, _, _ in tables))  # noqa: S608
+        used = [name for name, is_analyzed, size in tables if size or is_analyzed]
+        await conn.execute(f"VACUUM (SKIP_DATABASE_STATS, PROCESS_TOAST false) {', '.join(used)}")
+        # The planner treats a table that is known to be empty differently from a new one.
+        await conn.execute(_CLEAR_STATISTICS, used)
+        for name, rows in self._seed_rows.items():
+            await conn.copy_to_table(name, source=BytesIO(rows))
+        self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
+        await self._reset_counters()
+
+    async def _reset_counters(self) -> None:
+        conn = await self._connection()
         await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")
         await conn.execute("SELECT pg_stat_reset()")
+
+
+def _names_with_pages(tables: Sequence[asyncpg.Record]) -> set[str]:
+    """Return the tables that may have rows."""
+    return {name for name, _, size in tables if size}
 
 
 async def _copy_database(stack: Stack, template: str) -> str:

@@ -37,12 +37,16 @@ def engine_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @contextmanager
 def _own_engine(folder: Path) -> Iterator[str]:
-    """Run `dockerd` with a private data folder."""
+    """Run `dockerd` with a private data folder and network namespace.
+
+    A new interface on the host would make Chromium abort other tests' requests with ERR_NETWORK_CHANGED.
+    """
     run = Path(tempfile.mkdtemp(prefix="runlane-engine-"))  # Socket paths must be short.
     url = f"unix://{run}/engine.sock"
     places = ("--data-root", folder / "data", "--exec-root", run / "exec", "-p", run / "engine.pid")
     with (folder / "log").open("wb") as log:
-        command = ["dockerd", *map(str, places), "-H", url, "--iptables=false", "--bridge=none"]
+        command = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+        command += ["dockerd", *map(str, places), "-H", url, "--iptables=false", "--bridge=none"]
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         deadline = time.monotonic() + START_S

@@ -1,17 +1,21 @@
 """Container engine discovery, and an isolated host for connectors to scan."""
 
+import ctypes
 import os
 import secrets
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import docker
 
 from tests.integration.containers.container_jobs import LabHost
+
+ResultT = TypeVar("ResultT")
 
 DEFAULT_SOCKET: Final = Path("/var/run/docker.sock")
 START_S: Final = 20.0
@@ -48,23 +52,38 @@ def serving_host(client: docker.APIClient, busybox: str) -> Iterator[LabHost]:
     )["Id"]
     try:
         client.start(host)
-        found = client.inspect_container(host)["NetworkSettings"]["Networks"][name]
+        details = client.inspect_container(host)
         subnet = client.inspect_network(name)["IPAM"]["Config"][0]["Subnet"]
-        for port in OPEN_PORTS:
-            _await_port(found["IPAddress"], port)
-        yield LabHost(name, found["IPAddress"], subnet)
+        _await_ports(details["State"]["Pid"])
+        yield LabHost(name, details["NetworkSettings"]["Networks"][name]["IPAddress"], subnet)
     finally:
         client.remove_container(host, force=True, v=True)
         client.remove_network(network)
 
 
-def _await_port(address: str, port: int) -> None:
+def _await_ports(pid: int) -> None:
     deadline = time.monotonic() + START_S
     while True:
-        with socket.socket() as probe:
-            probe.settimeout(1)
-            if probe.connect_ex((address, port)) == 0:
-                return
+        sockets = "".join(path.read_text() for path in Path(f"/proc/{pid}/net").glob("tcp*"))
+        if all(f":{port:04X} " in sockets for port in OPEN_PORTS):
+            return
         if time.monotonic() > deadline:
-            raise TimeoutError(f"The lab host is not listening on port {port}.")
+            raise TimeoutError(f"The lab host is not listening on the ports {OPEN_PORTS}.")
         time.sleep(0.05)
+
+
+def in_engine_network(url: str, open_sockets: Callable[[], ResultT]) -> ResultT:
+    """Call a function in the engine's network namespace, so that the engine can reach its sockets."""
+    if os.geteuid() != 0 or not url.startswith("unix://"):
+        return open_sockets()
+    with socket.socket(socket.AF_UNIX) as peer:
+        peer.connect(url.removeprefix("unix://"))
+        pid = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
+
+    def call() -> ResultT:
+        with Path(f"/proc/{pid}/ns/net").open() as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+        return open_sockets()
+
+    with ThreadPoolExecutor(1) as thread:  # Only this thread changes its namespace.
+        return thread.submit(call).result()

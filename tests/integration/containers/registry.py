@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from tests.integration.containers.engines import in_engine_network
+
 MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
 
@@ -30,10 +32,12 @@ class FakeRegistry:
 
 
 @contextmanager
-def registry(program: Path, *, responsive: bool) -> Iterator[FakeRegistry]:
+def registry(program: Path, engine_url: str, *, responsive: bool) -> Iterator[FakeRegistry]:
     """Serve an image that contains `program` as /bin/sh."""
     blobs, digest = _image(program)
-    server = ThreadingHTTPServer(("127.0.0.1", 0), _make_handler(blobs))
+    server = in_engine_network(
+        engine_url, lambda: ThreadingHTTPServer(("127.0.0.1", 0), _make_handler(blobs))
+    )
     state = FakeRegistry(f"127.0.0.1:{server.server_address[1]}", digest)
     server.registry = state  # type: ignore[attr-defined]  # Read by the handler.
     if responsive:

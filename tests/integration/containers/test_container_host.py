@@ -37,9 +37,9 @@ async def test_missing_image_rejects_job(engine: ContainerEngine, client: docker
 
 
 async def test_image_is_pulled_in_background(
-    engine: ContainerEngine, client: docker.APIClient, busybox: str
+    engine: ContainerEngine, client: docker.APIClient, busybox: str, engine_url: str
 ) -> None:
-    with registry(BUSYBOX, responsive=True) as remote:
+    with registry(BUSYBOX, engine_url, responsive=True) as remote:
         host = make_host(engine, client, remote.digest, may_pull=True)
         manifest = script(remote.digest, f"echo '{DONE}'").model_copy(update={"image": remote.image})
         first = await run(host.batch(manifest))
@@ -57,9 +57,9 @@ async def test_image_is_pulled_in_background(
 
 
 async def test_hanging_pull_does_not_block_other_jobs(
-    engine: ContainerEngine, client: docker.APIClient, busybox: str
+    engine: ContainerEngine, client: docker.APIClient, busybox: str, engine_url: str
 ) -> None:
-    with registry(BUSYBOX, responsive=False) as remote:
+    with registry(BUSYBOX, engine_url, responsive=False) as remote:
         host = make_host(engine, client, remote.digest, busybox, may_pull=True)
         await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
         await asyncio.to_thread(remote.requested.wait)

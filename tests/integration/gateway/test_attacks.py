@@ -85,38 +85,38 @@ class TestCredentials:
             await host.complete(b"x" * (MAX_MESSAGE_BYTES + 1))
 
 
-def attacks(queue: str) -> list[tuple[str, Message]]:
+def attacks(namespace: str, queue: str) -> list[tuple[str, Message]]:
     """Return requests that a scan worker must not be allowed to make."""
     sticky = TaskQueueKind.TASK_QUEUE_KIND_STICKY
     own_queue = TaskQueue(name=queue)
     return [
         (
             "PollWorkflowTaskQueue",
-            api.PollWorkflowTaskQueueRequest(namespace="default", task_queue=own_queue),
+            api.PollWorkflowTaskQueueRequest(namespace=namespace, task_queue=own_queue),
         ),
-        ("StartWorkflowExecution", api.StartWorkflowExecutionRequest(namespace="default", workflow_id="x")),
-        ("ListWorkflowExecutions", api.ListWorkflowExecutionsRequest(namespace="default")),
+        ("StartWorkflowExecution", api.StartWorkflowExecutionRequest(namespace=namespace, workflow_id="x")),
+        ("ListWorkflowExecutions", api.ListWorkflowExecutionsRequest(namespace=namespace)),
         (
             "GetWorkflowExecutionHistory",
-            api.GetWorkflowExecutionHistoryRequest(namespace="default", execution=EXECUTION),
+            api.GetWorkflowExecutionHistoryRequest(namespace=namespace, execution=EXECUTION),
         ),
         (
             "TerminateWorkflowExecution",
-            api.TerminateWorkflowExecutionRequest(namespace="default", workflow_execution=EXECUTION),
+            api.TerminateWorkflowExecutionRequest(namespace=namespace, workflow_execution=EXECUTION),
         ),
         (
             "SignalWorkflowExecution",
             api.SignalWorkflowExecutionRequest(
-                namespace="default", workflow_execution=EXECUTION, signal_name=names.NUDGE_SIGNAL
+                namespace=namespace, workflow_execution=EXECUTION, signal_name=names.NUDGE_SIGNAL
             ),
         ),
-        ("QueryWorkflow", api.QueryWorkflowRequest(namespace="default", execution=EXECUTION)),
-        ("DescribeTaskQueue", api.DescribeTaskQueueRequest(namespace="default", task_queue=own_queue)),
-        ("ListWorkers", api.ListWorkersRequest(namespace="default")),
+        ("QueryWorkflow", api.QueryWorkflowRequest(namespace=namespace, execution=EXECUTION)),
+        ("DescribeTaskQueue", api.DescribeTaskQueueRequest(namespace=namespace, task_queue=own_queue)),
+        ("ListWorkers", api.ListWorkersRequest(namespace=namespace)),
         ("RegisterNamespace", api.RegisterNamespaceRequest(namespace="mine")),
         (
             "RespondActivityTaskCompletedById",
-            api.RespondActivityTaskCompletedByIdRequest(namespace="default", workflow_id="run/x"),
+            api.RespondActivityTaskCompletedByIdRequest(namespace=namespace, workflow_id="run/x"),
         ),
         ("DescribeNamespace", api.DescribeNamespaceRequest(namespace="temporal-system")),
         (
@@ -126,7 +126,7 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
         *(
             (
                 "PollActivityTaskQueue",
-                api.PollActivityTaskQueueRequest(namespace="default", task_queue=forbidden),
+                api.PollActivityTaskQueueRequest(namespace=namespace, task_queue=forbidden),
             )
             for forbidden in (
                 TaskQueue(name=names.CORE_QUEUE),
@@ -138,19 +138,19 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
                 TaskQueue(name=queue, kind=CONTROL),
             )
         ),
-        ("PollNexusTaskQueue", api.PollNexusTaskQueueRequest(namespace="default", task_queue=own_queue)),
+        ("PollNexusTaskQueue", api.PollNexusTaskQueueRequest(namespace=namespace, task_queue=own_queue)),
         (
             "ShutdownWorker",
-            api.ShutdownWorkerRequest(namespace="default", sticky_task_queue=names.CORE_QUEUE),
+            api.ShutdownWorkerRequest(namespace=namespace, sticky_task_queue=names.CORE_QUEUE),
         ),
-        ("ShutdownWorker", api.ShutdownWorkerRequest(namespace="default", task_queue=names.CORE_QUEUE)),
+        ("ShutdownWorker", api.ShutdownWorkerRequest(namespace=namespace, task_queue=names.CORE_QUEUE)),
     ]
 
 
 class TestAuthorization:
     async def test_other_methods_and_queues_are_denied(self, deployment: WorkerHarness) -> None:
         async with present_host(deployment) as host:
-            for method, request in attacks(host.queue):
+            for method, request in attacks(host.namespace, host.queue):
                 async with raises_status(StatusCode.PERMISSION_DENIED):
                     await host.send(SERVICE + method, request.SerializeToString())
             for path in (
@@ -170,15 +170,20 @@ class TestAuthorization:
 
     async def test_namespace_owner_and_data_are_hidden(self, deployment: WorkerHarness) -> None:
         async with raw_host(deployment) as host:
-            request = api.DescribeNamespaceRequest(namespace="default")
+            request = api.DescribeNamespaceRequest(namespace=deployment.settings.temporal_namespace)
             response = await host.call("DescribeNamespace", request, api.DescribeNamespaceResponse)
         assert {field.name for field, _ in response.ListFields()} == {"namespace_info"}
         shown = {field.name for field, _ in response.namespace_info.ListFields()}
         assert shown <= {"name", "state", "capabilities", "limits"}
 
     async def test_guessed_command_queue_yields_no_commands(self, deployment: WorkerHarness) -> None:
-        guessed = TaskQueue(name="temporal-sys/worker-commands/default/guessed", kind=CONTROL)
-        request = api.PollNexusTaskQueueRequest(namespace="default", task_queue=guessed)
+        guessed = TaskQueue(
+            name=f"temporal-sys/worker-commands/{deployment.settings.temporal_namespace}/guessed",
+            kind=CONTROL,
+        )
+        request = api.PollNexusTaskQueueRequest(
+            namespace=deployment.settings.temporal_namespace, task_queue=guessed
+        )
         async with present_host(deployment) as host:
             response = await host.call("PollNexusTaskQueue", request, api.PollNexusTaskQueueResponse, 4)
         assert not response.task_token
@@ -358,10 +363,12 @@ class TestPresence:
 async def is_polled(host: RawGatewayClient) -> bool:
     """Whether Temporal has seen a poll of the host's queue."""
     request = api.DescribeTaskQueueRequest(
-        namespace="default",
+        namespace=host.namespace,
         task_queue=TaskQueue(name=host.queue),
         task_queue_type=TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY,
     )
-    client = await Client.connect(host.harness.settings.temporal_address)
+    client = await Client.connect(
+        host.harness.settings.temporal_address, namespace=host.harness.settings.temporal_namespace
+    )
     response = await client.workflow_service.describe_task_queue(request)
     return any(host.host.joined.worker_id in poller.identity for poller in response.pollers)

@@ -106,11 +106,14 @@ async def test_cancel_is_pushed_to_activity_without_heartbeats(deployment: Worke
             cancelled.set()
             raise
 
-    direct = await Client.connect(deployment.settings.temporal_address)
+    direct = await Client.connect(
+        deployment.settings.temporal_address, namespace=deployment.settings.temporal_namespace
+    )
     core = f"test-{uuid4()}"
     async with present_host(deployment) as host:
         proxied = await Client.connect(
             deployment.settings.gateway_address,
+            namespace=deployment.settings.temporal_namespace,
             api_key=host.token,
             tls=False,
             rpc_metadata={names.GATEWAY_INCARNATION_KEY: host.incarnation},

@@ -334,7 +334,7 @@ async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
     """The second event arrives after the workflow has ended, so it must start a new one."""
     monkeypatch.setattr("runlane.integrations.due_watcher.IDLE_TIMEOUT_S", 0)
     inside = settings.model_copy(update={"outbound_allowed_networks": "127.0.0.0/8"})
-    temporal = await Client.connect(settings.temporal_address)
+    temporal = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
     async with open_api(inside, pool) as api, api.caller("ours") as caller, served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)

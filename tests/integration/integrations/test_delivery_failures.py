@@ -319,7 +319,7 @@ async def test_workspace_with_unresponsive_endpoints_cannot_take_all_sender_slot
 async def test_workflows_share_sender_slots_by_workspace(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    temporal = await Client.connect(settings.temporal_address)
+    temporal = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     other = await insert_workspace(pool, "other")
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
     async with (

@@ -57,7 +57,7 @@ async def test_temporal_outage_is_logged_without_tracebacks(settings: Settings) 
 async def test_unexpected_error_parks_only_the_failing_command(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     async with pool.acquire() as conn:
         poisonous = await commands.enqueue_firing(
             conn, workspace_id, f"schedule/{uuid4()}/fire-x", {"no": "date"}

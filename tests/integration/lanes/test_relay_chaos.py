@@ -29,7 +29,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow, pytest.mark.invariant]
 
 EVENTS = 10_000
 BATCH = 50

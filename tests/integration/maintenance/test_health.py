@@ -82,9 +82,7 @@ async def test_full_disk_and_stalls_are_named(
 
 
 @pytest.mark.slow
-async def test_doctor_names_stopped_workers(
-    settings: Settings, temporal_client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_doctor_names_stopped_workers(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "PING_TIMEOUT_S", 2.0)
     # Computing the default build ID would block the event loop that all checks share.
     monkeypatch.delattr("temporalio.worker._worker.load_default_build_id")
@@ -93,7 +91,8 @@ async def test_doctor_names_stopped_workers(
         levels = {check.name: check.level for check in await processes.check_pollers(settings)}
         return (levels["core worker"], levels["results worker"]) == expected
 
-    async with Worker(temporal_client, task_queue=names.CORE_QUEUE, activities=[ping], build_id="test"):
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+    async with Worker(client, task_queue=names.CORE_QUEUE, activities=[ping], build_id="test"):
         await until(lambda: has_levels(CheckLevel.OK, CheckLevel.FAIL))
 
     assert await has_levels(CheckLevel.FAIL, CheckLevel.FAIL)

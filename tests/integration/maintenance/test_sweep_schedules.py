@@ -135,6 +135,7 @@ async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
     """Run `runlane admin sweep …` and return its exit code and output."""
     env = {
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
+        "RUNLANE_TEMPORAL_NAMESPACE": settings.temporal_namespace,
         "RUNLANE_STATE_DIR": str(settings.state_dir),
     }
     result = await asyncio.to_thread(

@@ -27,7 +27,7 @@ async def test_api_starts_the_workflow_and_completes_the_command(
     run_id = await api.start_run(caller, await api.add_target(caller))
 
     await _wait_until_started(pool)
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     handle = client.get_workflow_handle(f"run/{run_id}")
     try:
         description = await handle.describe()
@@ -50,7 +50,7 @@ async def test_repeated_request_does_not_start_the_workflow_again(
 
     assert responses[0].json() == responses[1].json()
     await _wait_until_started(pool)
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     handle = client.get_workflow_handle(f"run/{responses[0].json()['run_id']}")
     await handle.terminate("end of the test")
     assert await pool.fetchval("SELECT count(*) FROM commands") == 1

@@ -9,7 +9,6 @@ import pytest
 from temporalio.client import Client
 
 from runlane.db.connection import Pool
-from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.storage import Storage
 from tests.replay.scenarios import SCENARIOS, Scenario
@@ -26,9 +25,9 @@ pytestmark = [
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.histories[0])
 async def test_run_ends_the_same_when_every_task_replays(
-    scenario: Scenario, stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
+    scenario: Scenario, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    client = await Client.connect(stack.urls.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     storage = Storage(settings.storage)
     harness = RunHarness(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
 

@@ -6,10 +6,10 @@ import pytest
 from temporalio.client import Client
 
 from runlane.core import names
-from runlane.embedded.supervisor import Stack
 from runlane.registry.runs.cancel import cancel_job, cancel_run
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
+from runlane.settings import Settings
 from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true
 from tests.support.waiting import until
 
@@ -46,8 +46,8 @@ async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) 
     ]
 
 
-async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, stack: Stack) -> None:
-    client = await Client.connect(stack.urls.temporal_address)
+async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, settings: Settings) -> None:
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
 
     async def has_heartbeat(run_id: UUID) -> bool:
         description = await client.get_workflow_handle(names.run_workflow_id(run_id)).describe()

@@ -40,7 +40,7 @@ async def client(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     original = Runtime.default()
     try:
         async with temporal_metrics.export_temporal_metrics():
-            yield await Client.connect(settings.temporal_address)
+            yield await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     finally:
         Runtime.set_default(original, error_if_already_set=False)
 

@@ -39,7 +39,7 @@ from tests.support.work.work_overlaps import (
 )
 from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.invariant]
 
 T = TypeVar("T")
 

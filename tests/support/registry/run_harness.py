@@ -128,7 +128,9 @@ class RunHarness:
     ) -> AsyncIterator[FakeScanWorker]:
         """Run a fake scan host on its own connection. With `in_bucket`, it uploads its results."""
         config = self.temporal.service_client.config
-        client = await Client.connect(config.target_host, identity=config.identity)
+        client = await Client.connect(
+            config.target_host, namespace=self.temporal.namespace, identity=config.identity
+        )
         storage = self.storage if in_bucket else None
         host = await enroll(self.pool, self.workspace_id, slots=slots, storage=storage, toolset=toolset)
         queue = names.scan_queue(self.workspace_id, toolset)

@@ -84,7 +84,7 @@ class ScheduleHarness:
 @asynccontextmanager
 async def open_schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleHarness]:
     """Open a harness whose API cannot reach Temporal directly. Delete its Temporal schedules on exit."""
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     unreachable = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     async with open_api(unreachable, pool) as api, api.caller("ours") as caller:
         yield ScheduleHarness(api, caller, client, await api.add_target(caller))

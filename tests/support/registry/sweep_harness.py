@@ -48,7 +48,7 @@ class SweepHarness:
 
 @asynccontextmanager
 async def open_sweep_harness(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_config))

@@ -28,7 +28,7 @@ async def relay(harness: ApiHarness, settings: Settings) -> None:
     await harness.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
     await harness.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
     await start_triggered(harness.pool)
-    client = await Client.connect(settings.temporal_address)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     await relay_once(harness.pool, client, DispatchLimits())
 
 

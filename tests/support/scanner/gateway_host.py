@@ -38,6 +38,10 @@ class RawGatewayClient:
     host: JoinedWorker
 
     @property
+    def namespace(self) -> str:
+        return self.harness.settings.temporal_namespace
+
+    @property
     def queue(self) -> str:
         return self.host.joined.queues[0].task_queue
 
@@ -59,17 +63,17 @@ class RawGatewayClient:
     async def poll(self, queue: str | None = None, timeout_s: float = 20) -> PollActivityTaskQueueResponse:
         """Poll a queue, by default the worker's own."""
         request = PollActivityTaskQueueRequest(
-            namespace="default", task_queue=TaskQueue(name=queue or self.queue)
+            namespace=self.namespace, task_queue=TaskQueue(name=queue or self.queue)
         )
         return await self.call("PollActivityTaskQueue", request, PollActivityTaskQueueResponse, timeout_s)
 
     async def heartbeat(self, task_token: bytes) -> None:
-        request = RecordActivityTaskHeartbeatRequest(namespace="default", task_token=task_token)
+        request = RecordActivityTaskHeartbeatRequest(namespace=self.namespace, task_token=task_token)
         await self.call("RecordActivityTaskHeartbeat", request, RecordActivityTaskHeartbeatResponse)
 
     async def complete(self, task_token: bytes) -> None:
         """Complete a task without a result payload."""
-        request = RespondActivityTaskCompletedRequest(namespace="default", task_token=task_token)
+        request = RespondActivityTaskCompletedRequest(namespace=self.namespace, task_token=task_token)
         await self.call("RespondActivityTaskCompleted", request, RespondActivityTaskCompletedResponse)
 
 

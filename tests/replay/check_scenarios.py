@@ -1,6 +1,7 @@
 """Every code path that a scenario takes today is covered by a stored history.
 
 Each scenario is run again and its command types are compared with those of the stored histories.
+Which paths a live run takes depends on scheduling, so only `make record-histories` runs this module.
 """
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -32,7 +33,9 @@ HINT: Final = (
 
 @pytest_asyncio.fixture
 async def recorder(settings: Settings, pool: Pool, database: Database) -> AsyncIterator[Recorder]:
-    client = await Client.connect(settings.temporal_address, identity=IDENTITY)
+    client = await Client.connect(
+        settings.temporal_address, namespace=settings.temporal_namespace, identity=IDENTITY
+    )
     yield Recorder(pool, database.owner, client, Storage(settings.storage))
 
 
