@@ -31,7 +31,7 @@ from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
 from runlane.registry.inventory import merge
-from runlane.registry.inventory.observations import MergeJob, MergeSummary
+from runlane.registry.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
@@ -50,11 +50,22 @@ RETRY_MERGE_S: Final = 1.0
 """Initial back-off after a failed merge. It doubles with each failure."""
 
 OUTSIDE_SUBJECT: Final = "The record is not about the job's target, host or service."
+_TOO_MANY_NAMES: Final = (
+    f"Only {MAX_MENTIONS} of the names in certificates and links were stored. Add the others as targets."
+)
 
 _COMPLETE: Final = decide_transition(Outcome.COMPLETED, failures=0, free_attempts=0)
 _NOTHING_MERGED: Final = MergeSummary(0, 0, 0)
 
-_UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError, ValueError)
+_UNMERGEABLE: Final = (
+    asyncpg.DataError,
+    asyncpg.IntegrityConstraintViolationError,
+    asyncpg.ProgramLimitExceededError,
+    ArithmeticError,
+    LookupError,
+    TypeError,
+    ValueError,
+)
 """Errors caused by the contents of a result."""
 
 
@@ -358,9 +369,12 @@ def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: Merge
         "reasons": reasons,
         "new": counts.new,
     }
-    if attempt.error:
-        summary["note"] = attempt.error
+    omission = _TOO_MANY_NAMES if counts.has_omitted_names else None
+    if note := " ".join(filter(None, (attempt.error, omission))):
+        summary["note"] = note
     is_unreachable = attempt.coverage and not attempt.is_reachable and not merged
-    reason = attempt.reason or (JobReason.UNREACHABLE if is_unreachable else "")
+    reason = attempt.reason or (
+        JobReason.UNREACHABLE if is_unreachable else omission and JobReason.INCOMPLETE
+    )
     transition = replace(_COMPLETE, reason=reason) if reason else _COMPLETE
     return FinalizedAttempt(attempt, Outcome.COMPLETED, transition, summary=summary)

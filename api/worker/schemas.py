@@ -107,7 +107,7 @@ class JobOutcomeBody(_Body):
 
     job_id: UUID
     attempt: Attempt
-    outcome: Literal["completed", "tool_failed", "timed_out", "fatal", "skipped", "rejected"]
+    outcome: Literal["completed", "tool_failed", "timed_out", "fatal", "skipped", "rejected", "lost"]
     error: str | None
     complete: bool
     reachable: bool

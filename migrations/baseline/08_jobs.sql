@@ -132,7 +132,7 @@ CREATE TABLE job_attempts (
   observed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   staged_at timestamptz,
   staged_outcome text
-    CHECK (staged_outcome IN ('completed', 'tool_failed', 'timed_out', 'fatal', 'skipped', 'rejected')),
+    CHECK (staged_outcome IN ('completed', 'tool_failed', 'timed_out', 'fatal', 'skipped', 'rejected', 'lost')),
   staged_error text,
   coverage jsonb,
   is_complete boolean,

@@ -34,9 +34,10 @@ from runlane.cli.watch import POLL_S, open_view
 from runlane.embedded.state import StackState, prepare_folder
 from runlane.embedded.urls import running_environment
 from runlane.logs import configure
-from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, RunStatus
+from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, JobStatus, RunStatus
 from runlane.reports.formats import ReportFormat
 from runlane.tools.addresses import Network, is_network_allowed
+from runlane.tools.outcomes import JobReason
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
@@ -64,24 +65,24 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
         note(f"Wrote {', '.join(map(str, request.reports))}.")
     elif report["findings"] and not as_json:
         note("To get each finding's evidence and how to fix it, add --report report.html.")
-    return exit_code(report, request.fail_on)
+    return exit_code(report, request.fail_on, allow_incomplete=request.allow_incomplete)
 
 
-def exit_code(report: Json, fail_on: Sequence[str]) -> ExitCode:
+def exit_code(report: Json, fail_on: Sequence[str], *, allow_incomplete: bool = False) -> ExitCode:
     """Return the exit code of `runlane scan` for a run's report.
 
     The first code that applies is returned:
 
     - `RUN_CANCELLED`: The run was cancelled.
-    - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
     - `CHECK_FAILED`: A finding matches `fail_on`.
+    - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
+    - `RUN_FAILED`: A failed job or a finding that was not rechecked may hide a match for `fail_on`, and
+      `allow_incomplete` is false.
     - `RUN_FAILED`: `fail_on` has `exploited`, but no data says what is exploited.
     - `OK`: None of the above applies.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
-    if get_field(report, "summary", Json)["warning"]:
-        return ExitCode.RUN_FAILED
     verdicts = [
         each["verdict"]
         for each in get_field(report, "findings", list[Json])
@@ -92,10 +93,32 @@ def exit_code(report: Json, fail_on: Sequence[str]) -> ExitCode:
     if matches := len(verdicts) - ignored:
         note(f"Findings that match --fail-on ({', '.join(fail_on)}): {matches}.")
         return ExitCode.CHECK_FAILED
+    if get_field(report, "summary", Json)["warning"]:
+        return ExitCode.RUN_FAILED
+    if fail_on and not allow_incomplete and (doubts := _list_doubts(report, fail_on)):
+        note(f"--fail-on cannot tell. {' '.join(doubts)} To accept that, add --allow-incomplete.")
+        return ExitCode.RUN_FAILED
     if "exploited" in fail_on and not report["has_exploitation_data"]:
         note("--fail-on exploited cannot be checked without KEV. Load it with `runlane knowledge sync`.")
         return ExitCode.RUN_FAILED
     return ExitCode.OK
+
+
+def _list_doubts(report: Json, fail_on: Sequence[str]) -> list[str]:
+    """Return the reasons why a run may have missed a finding that matches `fail_on`."""
+    failed = sum(
+        get_field(gap, "jobs", int) or 1  # A cancelled step may have no jobs.
+        for gap in get_field(get_field(report, "summary", Json), "gaps", list[Json])
+        if gap["status"] in (JobStatus.FAILED, JobStatus.CANCELLED)
+        or gap["reason"] == JobReason.PARTLY_FAILED
+    )
+    unchecked = sum(
+        count
+        for severity, count in get_field(report, "not_rechecked", dict[str, int]).items()
+        if severity in fail_on or "exploited" in fail_on
+    )
+    counts = {"Jobs that failed or were cancelled": failed, "Earlier findings not rechecked": unchecked}
+    return [f"{label}: {count}." for label, count in counts.items() if count]
 
 
 async def _scan(request: ScanRequest, state_dir: Path) -> dict[ReportFormat, bytes]:

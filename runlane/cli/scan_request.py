@@ -50,6 +50,7 @@ class ScanRequest:
     """The fields `exclude`, `rate_per_s` and `exact` of the request that starts the run."""
     reports: Mapping[Path, ReportFormat]
     fail_on: Sequence[str]  # Severities, `exploited` and `possible`.
+    allow_incomplete: bool
 
     @property
     def destinations(self) -> list[str]:
@@ -81,6 +82,7 @@ def parse_request(  # One argument per option of the command.
     checks: Sequence[Path] = (),
     reports: Sequence[Path] = (),
     fail_on: str | None = None,
+    allow_incomplete: bool = False,
 ) -> ScanRequest:
     """Validate the arguments of `runlane scan`. A target like `host:8080` adds 8080 to `ports`.
 
@@ -128,6 +130,7 @@ def parse_request(  # One argument per option of the command.
         scope={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
         reports={path: infer_format(path) for path in reports},
         fail_on=() if fail_on is None else _parse_fail_on(fail_on),
+        allow_incomplete=allow_incomplete,
     )
 
 

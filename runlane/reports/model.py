@@ -1,7 +1,7 @@
 """The content of a report, independent of its format."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from typing import Final, TypeVar
 from uuid import UUID
@@ -29,12 +29,14 @@ from runlane.tools.addresses import parse_address
 from runlane.tools.outcomes import JobReason
 
 MAX_ENTRIES: Final = 50_000
-"""Hosts, services or findings per report, which is built in memory."""
+"""Services or findings per report, which is built in memory."""
+MAX_HOSTS: Final = 250_000
+"""Hosts per report. They are small, and one zone transfer can add this many."""
 
 FINDING_FIELDS: Final = tuple(
-    field.name
-    for field in fields(FindingRow)
-    if field.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "sources")
+    each.name
+    for each in fields(FindingRow)
+    if each.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "sources")
 )
 """The fields that CSV and SARIF export: all but references to other rows and nested values."""
 
@@ -74,6 +76,8 @@ class Report:
     """All host names, and the addresses that have a service or a finding."""
     has_exploitation_data: bool = False
     """If false, a finding may be exploited without being marked so."""
+    not_rechecked: dict[str, int] = field(default_factory=dict)
+    """The number of open findings from earlier scans that the run did not recheck, by severity."""
     run: RunSummary | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
@@ -121,7 +125,7 @@ async def _build_run_report(
             report.warnings.append(f"{gap.description}: {', '.join(hosts[:3])}{others}.")
     if unchecked := await history.count_unchecked_findings(conn, workspace_id, run_id):
         report.warnings.append(
-            f"Open findings from earlier scans that this run did not recheck: {unchecked}."
+            f"Open findings from earlier scans that this run did not recheck: {sum(unchecked.values())}."
         )
     report.warnings.extend(
         f"{program.name} failed, so its results are incomplete. Test it with `runlane worker verify`."
@@ -132,7 +136,8 @@ async def _build_run_report(
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
-    return replace(report, run=run, summary=summary, diff=await history.diff_run(conn, workspace_id, run_id))
+    diff = await history.diff_run(conn, workspace_id, run_id)
+    return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)
 
 
 async def _read_inventory(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
@@ -234,18 +239,19 @@ async def _read_all(
     list_entries: Callable[[Connection, UUID, InventoryFilter, PageRequest], Awaitable[Page[_EntryT]]],
     noun: str,
 ) -> list[_EntryT]:
-    page = await list_entries(conn, workspace_id, filters, PageRequest(MAX_ENTRIES))
+    limit = MAX_HOSTS if noun == "hosts" else MAX_ENTRIES
+    page = await list_entries(conn, workspace_id, filters, PageRequest(limit))
     if page.next is not None:
-        raise _too_large(noun)
+        raise _too_large(noun, limit)
     if filters.run_id is None:
         return page.items
     seen = await history.get_attributes(conn, workspace_id, filters.run_id, [row.id for row in page.items])
     return [replace(row, **seen.get(row.id, {})) for row in page.items]
 
 
-def _too_large(noun: str) -> Invalid:
+def _too_large(noun: str, limit: int) -> Invalid:
     detail = (
-        f"The report has more than {MAX_ENTRIES} {noun}. "
+        f"The report has more than {limit} {noun}. "
         "Narrow it with a filter, or use list commands such as `runlane finding list`."
     )
     return Invalid(detail, code="report.too_large")

@@ -97,7 +97,9 @@ def _notifications(report: Report) -> Iterator[str]:
     if report.checks.unchecked:
         yield f"No check ran on: {', '.join(report.checks.unchecked)}"
     for gap in report.summary.gaps if report.summary else ():
-        subjects = ", ".join(each.subject for each in gap.subjects)
+        subjects = ", ".join(
+            each.subject + (f" ({each.detail})" if each.detail else "") for each in gap.subjects
+        )
         yield f"Step {gap.step_id}: {gap.description}." + (
             f" Jobs ({gap.jobs}): {subjects}" if subjects else ""
         )

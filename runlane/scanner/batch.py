@@ -129,7 +129,7 @@ class ToolBatch(ABC):
 class ProbeBatch(ToolBatch):
     """A batch of jobs that all run in one probe process.
 
-    If the process crashes, the jobs that it was running fail, and a new process runs the remaining jobs.
+    If the process crashes, the jobs that it was running end, and a new process runs the remaining jobs.
 
     Starting a process often takes longer than running a batch. A process is therefore reused for later
     batches of the same tool and scan run. Different runs never share a process, so their targets and secrets

@@ -11,12 +11,15 @@ import orjson
 
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.tools.outcomes import JobReason, parse_reason, sum_rejections
+from runlane.tools.outcomes import (
+    COVERAGE_DROPPED,
+    MAX_COVERAGE_BYTES,
+    JobReason,
+    parse_reason,
+    sum_rejections,
+)
 
 MAX_ERROR_CHARS: Final = 2_000
-
-MAX_COVERAGE_BYTES: Final = 16_384
-"""The size limit of a job's report of what it scanned. A larger one makes the result incomplete."""
 
 OUTPUT_LIMIT_ERROR: Final = "The tool exceeded its output limit."
 NO_OUTPUT_ERROR: Final = "The tool stopped producing output."
@@ -120,7 +123,9 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
         return DoneLine(job_id, Outcome.TOOL_FAILED, "The tool reported an unknown outcome.")
     coverage = done.get("coverage")
     has_coverage = is_valid_coverage(coverage)
-    error = done.get("error")
+    error, reason = done.get("error"), parse_reason(done.get("reason"))
+    if coverage and not has_coverage:
+        error, reason = f"{COVERAGE_DROPPED} {error or ''}".strip(), reason or JobReason.INCOMPLETE
     return DoneLine(
         job_id=job_id,
         outcome=_OUTCOMES[outcome],
@@ -128,7 +133,7 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
         complete=done.get("complete") is True and has_coverage,
         reachable=done.get("reachable") is True,
         coverage=coverage if isinstance(coverage, dict) and has_coverage else {},
-        reason=parse_reason(done.get("reason")),
+        reason=reason,
         rejected=sum_rejections(done.get("rejected")),
     )
 

@@ -38,7 +38,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.exclusions import read_denied
-from runlane.tools.records import MalformedRecord
+from runlane.tools.records import describe_rejection
 
 _FAILURE_OUTCOMES: Final = {
     ExitReason.TIMED_OUT: Outcome.TIMED_OUT,
@@ -211,8 +211,8 @@ class PerJobBatch(ProgramBatch):
         try:
             for raw in reader.feed(line):
                 self._tracker.add_record(job_id, raw)
-        except MalformedRecord as error:
-            self._tracker.mark_unreadable(job_id, error.reason)
+        except Exception as error:  # noqa: BLE001  # One record must not cost the others.
+            self._tracker.mark_unreadable(job_id, describe_rejection(error))
 
 
 class SharedProcessBatch(ProgramBatch):
@@ -384,11 +384,11 @@ class SharedProcessBatch(ProgramBatch):
             return
         try:
             parsed = reader.read(line)
-        except MalformedRecord as error:
+        except Exception as error:  # noqa: BLE001  # One record must not cost the others.
             # The line could belong to any job, so all of them are incomplete.
             for job_ids in by_key.values():
                 for job_id in job_ids:
-                    self._tracker.mark_unreadable(job_id, error.reason)
+                    self._tracker.mark_unreadable(job_id, describe_rejection(error))
             return
         if parsed is not None and parsed.key not in by_key:
             open_ids = [job_id for ids in by_key.values() for job_id in ids if self._tracker.is_open(job_id)]

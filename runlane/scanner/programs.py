@@ -168,7 +168,10 @@ class ProcessExecution:
         result = self._classify_exit(child, info)
         if result.reason is not ExitReason.EXITED or command.output is None:
             return result
-        return replace(result, output=await asyncio.to_thread(_read_file, folder / command.output))
+        output = await asyncio.to_thread(_read_file, folder / command.output)
+        if output is not None and len(output) > MAX_OUTPUT_FILE_BYTES:
+            return ExecutionResult(ExitReason.FAILED, OUTPUT_LIMIT_ERROR, stderr=result.stderr)
+        return replace(result, output=output)
 
     def _child_spec(self, command: Command, folder: Path) -> ChildSpec:
         name, *arguments = command.argv
@@ -233,8 +236,9 @@ class ProcessExecution:
 
 
 def _read_file(path: Path) -> bytes | None:
-    """Read a result file. Return None if it is unreadable, too large or not a regular file."""
+    """Read a result file to just beyond its limit. Return None if it is unreadable or not a regular file."""
     with contextlib.suppress(OSError):
-        if path.is_file() and not path.is_symlink() and path.stat().st_size <= MAX_OUTPUT_FILE_BYTES:
-            return path.read_bytes()
+        if path.is_file() and not path.is_symlink():
+            with path.open("rb") as file:
+                return file.read(MAX_OUTPUT_FILE_BYTES + 1)
     return None

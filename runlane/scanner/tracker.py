@@ -9,9 +9,15 @@ import orjson
 
 from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR_CHARS, DoneLine, RecordLine
+from runlane.scanner.lines import MAX_ERROR_CHARS, DoneLine, RecordLine
 from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
-from runlane.tools.outcomes import JobReason, add_rejection, sum_rejections
+from runlane.tools.outcomes import (
+    COVERAGE_DROPPED,
+    MAX_COVERAGE_BYTES,
+    JobReason,
+    add_rejection,
+    sum_rejections,
+)
 
 MAX_ARGUMENT_CHARS: Final = 1_000
 """Recorded command-line arguments are truncated to this length."""
@@ -58,7 +64,7 @@ class _JobState:
                 f"{self.unreadable} part(s) of the output could not be read: {self.first_parse_error}"
             )
         if self.is_truncated:
-            reasons.append(f"The output was truncated after {self.size_bytes} bytes.")
+            reasons.append(f"The output was truncated after {self.size_bytes} bytes. Split the target.")
         return reasons
 
 
@@ -150,14 +156,16 @@ class BatchTracker:
         warnings = entry.warnings
         coverage = dict(outcome.coverage)
         coverage_fits = len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
+        if not coverage_fits:
+            warnings.append(COVERAGE_DROPPED)
         notes = [*warnings, *([outcome.note] if outcome.note else [])]
         result = entry.to_result(Outcome.COMPLETED, "; ".join(notes) or None)
         self._finished.append(
             replace(
                 result,
-                reason=outcome.reason or result.reason,
+                reason=outcome.reason or (JobReason.INCOMPLETE if warnings else None),
                 rejected=sum_rejections(result.rejected, outcome.rejected),
-                complete=outcome.complete and not warnings and coverage_fits,
+                complete=outcome.complete and not warnings,
                 reachable=outcome.reachable,
                 coverage=coverage if coverage_fits else {},
             )
@@ -176,7 +184,7 @@ class BatchTracker:
 class ProbeTracker(BatchTracker):
     """Tracks a batch's jobs, and works out which of them a probe is currently running.
 
-    The scanner takes the jobs in order and runs `parallelism` of them at a time. A timeout or crash fails
+    The scanner takes the jobs in order and runs `parallelism` of them at a time. A timeout or crash ends
     only the running jobs, not the jobs that are still waiting. All `now` arguments are seconds on a monotonic
     clock.
     """
@@ -234,7 +242,7 @@ class ProbeTracker(BatchTracker):
                 line.job_id,
                 entry.job.attempt,
                 line.outcome,
-                line.error and line.error[:MAX_ERROR_CHARS],
+                " ".join(filter(None, (*entry.warnings, line.error)))[:MAX_ERROR_CHARS] or None,
                 complete=line.complete and not entry.unreadable,
                 reachable=line.reachable,
                 coverage=line.coverage,
@@ -260,7 +268,13 @@ class ProbeTracker(BatchTracker):
         return overdue
 
     def fail_running(self, outcome: Outcome, error: str) -> None:
-        """Fail the jobs that were running when the scanner process crashed. The other jobs keep waiting."""
+        """End the jobs that were running when the scanner process crashed. The other jobs keep waiting.
+
+        Only a job that ran alone gets `outcome`. Of several, any one may be the cause, so all are `LOST`: the
+        server then repeats each in a batch of its own, without using up a retry.
+        """
+        if len(self._running_since) > 1:
+            outcome = Outcome.LOST
         for job_id in self._running_since:
             self.fail(job_id, outcome, error)
         self._running_since.clear()

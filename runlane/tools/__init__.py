@@ -249,6 +249,6 @@ def parse_records(category: Category, raw_records: Iterable[object]) -> ParsedRe
     for raw in raw_records:
         try:
             valid.append(parse(raw))
-        except MalformedRecord as error:
-            add_rejection(reasons, error.reason)
+        except Exception as error:  # noqa: BLE001  # One record must not cost the others.
+            add_rejection(reasons, records.describe_rejection(error))
     return ParsedRecords(tuple(valid), reasons)

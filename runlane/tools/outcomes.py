@@ -10,6 +10,13 @@ MAX_REASON_LENGTH: Final = 200
 MAX_REJECTION_REASONS: Final = 10
 OTHER_REASONS: Final = "Other reasons."
 
+MAX_COVERAGE_BYTES: Final = 16_384
+"""The size limit of a job's report of what it scanned."""
+COVERAGE_DROPPED: Final = (
+    "The report of what was scanned is invalid or too long, so nothing can be closed or resolved. "
+    "Scan fewer ports, pages or checks at once."
+)
+
 
 class JobReason(StrEnum):
     """The reason why a job scanned its host only partly or not at all, although it counts as completed."""

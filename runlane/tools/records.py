@@ -76,6 +76,13 @@ class MalformedRecord(ValueError):
         super().__init__(self.reason)
 
 
+def describe_rejection(error: Exception) -> str:
+    """Return the reason for rejecting a record whose parser raised `error`, which may be of any type."""
+    if isinstance(error, MalformedRecord):
+        return error.reason
+    return f"Reading the record failed with {type(error).__name__}."
+
+
 def digest(*parts: str | int) -> bytes:
     """Hash the values that identify a scan record to a 32-byte key that is short enough to index.
 

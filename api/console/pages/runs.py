@@ -162,6 +162,7 @@ def _explain_gaps(outcome: RunOutcome) -> Table:
                 for each in gap.subjects
             ],
         ),
+        Column("Detail", lambda gap: next((each.detail for each in gap.subjects if each.detail), None)),
     ]
     return Table(outcome.gaps, columns, title="Not fully scanned", wrap=True)
 

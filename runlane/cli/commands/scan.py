@@ -69,13 +69,20 @@ def scan(
             "Combine them as in high,exploited.",
         ),
     ] = None,
+    allow_incomplete: Annotated[
+        bool,
+        typer.Option(
+            "--allow-incomplete",
+            help="Let --fail-on pass although jobs failed or earlier findings were not rechecked.",
+        ),
+    ] = False,
     state: StateDir = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Scan hosts and show their findings and the changes since the last scan.
 
     Uses the running installation, or starts a local one for the duration of the scan.
-    Exit codes: 0 success, 7 the scan failed or reached no host, 9 cancelled, 10 --fail-on matched.
+    Exit codes: 0 success, 7 the scan failed or --fail-on cannot tell, 9 cancelled, 10 --fail-on matched.
     """
     from runlane.cli.scan import run_scan
     from runlane.cli.scan_request import parse_request
@@ -96,5 +103,6 @@ def scan(
         checks=checks or (),
         reports=reports or (),
         fail_on=fail_on,
+        allow_incomplete=allow_incomplete,
     )
     raise typer.Exit(run_scan(request, state or state_dir(), as_json=as_json))

@@ -74,6 +74,7 @@ WITH loss AS (
   FROM job_attempts a
   JOIN jobs j ON j.id = a.job_id
   WHERE a.job_id = ANY($1::uuid[]) AND (a.outcome = '{Outcome.LOST}' OR a.ended_at IS NULL)
+    AND a.staged_at IS NULL  -- A worker that reports a loss has only lost a probe process.
 )
 SELECT loss.job_id, count(DISTINCT loss.incarnation)::int AS incarnations
 FROM loss

@@ -207,7 +207,7 @@ async def get_attributes(
 
 
 _UNCHECKED: Final = f"""
-SELECT count(DISTINCT v.id) FROM run_targets r
+SELECT v.effective_severity, count(DISTINCT v.id) FROM run_targets r
 JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
 JOIN targets t ON t.id = r.target_id
 JOIN {contained_sql("t")} a ON a.value = coalesce(h.host, a.value)
@@ -217,12 +217,13 @@ WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
        ORDER BY o.observed_at DESC LIMIT 1)
+GROUP BY 1
 """
 
 
-async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
-    """Count the open findings that earlier scans reported on a run's targets and this run did not recheck."""
-    return int(await conn.fetchval(_UNCHECKED, workspace_id, run_id))
+async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
+    """Count, by severity, the open findings of earlier scans of a run's targets that it did not recheck."""
+    return {row[0]: row[1] for row in await conn.fetch(_UNCHECKED, workspace_id, run_id)}
 
 
 # An import's observations can be much older than its run.

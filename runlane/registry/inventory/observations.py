@@ -118,6 +118,8 @@ class MergeSummary:
     """Records skipped because they are not about the job's target or asset."""
     duplicate: int = 0
     """Records that repeat an earlier record of the same job."""
+    has_omitted_names: bool = False
+    """Whether the job's certificates and links mention more than `MAX_MENTIONS` names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +149,7 @@ class MergeTracker:
     _duplicate: Counter[UUID] = field(default_factory=Counter)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
+    _with_omitted_names: set[UUID] = field(default_factory=set)
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
@@ -166,8 +169,12 @@ class MergeTracker:
         known = self.mentions[job.job_id, job.target_id]
         for text in names:
             with suppress(MalformedHost):
-                if len(known) < MAX_MENTIONS and is_under(name := normalize_name(text), domain):
-                    known.add(name)
+                if not is_under(name := normalize_name(text), domain) or name in known:
+                    continue
+                if len(known) >= MAX_MENTIONS:
+                    self._with_omitted_names.add(job.job_id)
+                    return
+                known.add(name)
 
     def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
@@ -200,7 +207,9 @@ class MergeTracker:
             records, new, outside = len(job.records), self._new[job.job_id], self._outside[job.job_id]
             duplicate = self._duplicate[job.job_id]
             updated = records - new - outside - duplicate
-            summaries[job.job_id] = MergeSummary(records, new, updated, outside, duplicate)
+            summaries[job.job_id] = MergeSummary(
+                records, new, updated, outside, duplicate, job.job_id in self._with_omitted_names
+            )
         return summaries
 
 

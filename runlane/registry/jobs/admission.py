@@ -52,9 +52,6 @@ CIDR_SIZE: Final = (
 )
 """SQL for the number of addresses in the `value` of a CIDR target."""
 
-MAX_ADDRESSES: Final = 16
-"""Addresses of each IP version that are scanned per asset."""
-
 
 def is_unprepared_sql(run: str) -> str:
     """Build a SQL condition for whether a run has targets that still need to be added to the inventory.
@@ -336,8 +333,7 @@ def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) 
 
 def _split_by_address(subject: Record | dict[str, Any]) -> list[dict[str, Any]]:
     """Return one copy of an asset's row per IP address, or a single copy if it has no known address."""
-    known = dict.fromkeys(subject["addresses"])
-    addresses = [a for version in (4, 6) for a in [a for a in known if a.version == version][:MAX_ADDRESSES]]
+    addresses = sorted(dict.fromkeys(subject["addresses"]), key=lambda address: address.version)
     return [
         dict(subject, ordinal=ordinal, spec={**subject["spec"], "address": str(address)})
         for ordinal, address in enumerate(addresses)

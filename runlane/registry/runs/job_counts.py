@@ -22,7 +22,7 @@ _REASONS: Final[dict[str, str]] = {
     **REASON_DESCRIPTIONS,
     Outcome.TOOL_FAILED: "The tool failed",
     Outcome.TIMED_OUT: "The tool timed out",
-    Outcome.LOST: "The worker was lost",
+    Outcome.LOST: "The worker or its probe process was lost",
     Outcome.RELEASED: "The worker or workflow was restarted",
     Outcome.REJECTED: "The worker refused the job",
 }

@@ -193,8 +193,8 @@ async def get_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Re
     if run is None:
         return None
     problems = await _list_problems(conn, workspace_id, run.run_id) if run.closed_at else []
-    if run.closed_at and (count := await history.count_unchecked_findings(conn, workspace_id, run.run_id)):
-        problems.append(f"Open findings that were not checked again: {count}.")
+    if run.closed_at and (counts := await history.count_unchecked_findings(conn, workspace_id, run.run_id)):
+        problems.append(f"Open findings that were not checked again: {sum(counts.values())}.")
     diff = await history.diff_run(conn, workspace_id, run.run_id)
     return Rescan(run.run_id, run.status, run.created_at, diff.changes, problems)
 

@@ -140,9 +140,19 @@ def select_templates(jobs: Sequence[ToolJob], options: ToolOptions) -> TemplateS
     excluded, matching = {*_HARMFUL_TAGS, *options.words("exclude_tags")}, set(_GENERAL_TAGS)
     for option, tags in _OPT_IN_TAGS.items():
         excluded.update(() if options.flag(option, default=False) else tags)
-    matching.update(tag for job in jobs for tag in _product_tags(job))
+    tags_by_job = [_product_tags(job) for job in jobs]
+    matching.update(tag for each in tags_by_job for tag in each[:_MAX_TAGS_PER_JOB])
     community = options.values.get("community") or "matching"
     selected = sorted(options.words("tags") or (() if community == "all" else matching))
+    notes = list(omitted.values())
+    if (
+        community == "matching"
+        and not options.words("tags")
+        and not all(map(matching.issuperset, tags_by_job))
+    ):
+        notes.append(
+            "A service has too many products to select all their templates. Set 'community' to 'all'."
+        )
     filters = {"-exclude-type": types, "-exclude-tags": excluded, "-severity": set(options.words("severity"))}
     arguments = [part for flag, words in filters.items() if words for part in (flag, ",".join(sorted(words)))]
     custom = tuple(each for each in map(read_template, options.words("templates")) if not each.types & types)
@@ -154,7 +164,7 @@ def select_templates(jobs: Sequence[ToolJob], options: ToolOptions) -> TemplateS
         has_community=community != "none",
         custom=custom,
         coverage={"profile": profile, "tags": selected, "checks": [each.id.lower() for each in custom]},
-        note=" ".join(omitted.values()) or None,
+        note=" ".join(notes) or None,
     )
 
 
@@ -178,6 +188,4 @@ def _product_tags(job: ToolJob) -> list[str]:
     for name in (_SERVICE_TAGS.get(job.service or "", job.service or ""), *job.products):
         words = re.findall("[a-z0-9]+", name.lower())
         tags += [*words, "".join(words), "-".join(words)]
-    return [tag for tag in dict.fromkeys(tags) if 1 < len(tag) < 30 and tag not in _VAGUE_WORDS][
-        :_MAX_TAGS_PER_JOB
-    ]
+    return [tag for tag in dict.fromkeys(tags) if 1 < len(tag) < 30 and tag not in _VAGUE_WORDS]

@@ -37,6 +37,7 @@ from runlane.tools.outcomes import JobReason, add_rejection
 from runlane.tools.records import RECORD_TYPES, Fields, MalformedRecord
 
 _MAX_NAMES: Final = 100_000
+_TOO_MANY_NAMES: Final = f"The domain has more than {_MAX_NAMES} names. Add its subdomains as targets."
 _MAX_WILDCARD_PARENTS: Final = 500
 _SAMPLE_ALPHABETS: Final = (string.ascii_lowercase, string.digits + "abcdef") * 3
 """One random label per alphabet is resolved under each parent. Some wildcards only match letters."""
@@ -81,7 +82,7 @@ def resolve_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> t
     )
     rejected = {
         "The name is excluded from scanning.": len(found) - len(allowed),
-        f"The domain has more than {_MAX_NAMES} names.": len(allowed) - len(names),
+        _TOO_MANY_NAMES: len(allowed) - len(names),
     }
     argv = (
         *("dnsx", "-json", "-silent", "-disable-update-check"),
@@ -162,15 +163,21 @@ class _DnsxReader:
             else:
                 represented.update([_parent(name)] if is_wildcard else [])
                 found.append({"name": name, "records": records})
-        failed = sum(records is None for records in self._answers.values())
+        notes = []
+        if failed := sum(records is None for records in self._answers.values()):
+            notes.append(f"The DNS lookup failed for {failed} names.")
+        if _TOO_MANY_NAMES in self._rejected:
+            notes.append(_TOO_MANY_NAMES)
+        if len({_parent(name) for name in self._answers if name != self._zone}) > _MAX_WILDCARD_PARENTS:
+            notes.append(f"Only {_MAX_WILDCARD_PARENTS} subdomains were tested for wildcards.")
         # Third parties do not know every name, so the method "passive" never closes unreported assets.
         return ToolOutcome(
             complete=True,
             reachable=True,
             coverage={"zone": self._zone, "method": ["passive"]},
             records=tuple(found),
-            reason=JobReason.INCOMPLETE if failed else None,
-            note=f"The DNS lookup failed for {failed} names." if failed else None,
+            reason=JobReason.INCOMPLETE if notes else None,
+            note=" ".join(notes) or None,
             rejected=self._rejected,
         )
 

@@ -13,13 +13,16 @@ import orjson
 from runlane.core.json_values import sanitize_json
 from runlane.tools.adapters.adapter import BadTarget, ProcessResult, RawRecord, ToolJob, ToolOutcome
 from runlane.tools.adapters.options import ToolOptions
-from runlane.tools.outcomes import parse_reason, sum_rejections
+from runlane.tools.outcomes import (
+    COVERAGE_DROPPED,
+    MAX_COVERAGE_BYTES,
+    JobReason,
+    parse_reason,
+    sum_rejections,
+)
 from runlane.tools.records import MalformedRecord
 
 MAX_ERROR_LENGTH: Final = 2_000
-
-MAX_COVERAGE_BYTES: Final = 16_384
-"""The size limit of a job's report of what it scanned. A larger one makes the result incomplete."""
 
 
 def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions) -> bytes:
@@ -83,12 +86,15 @@ class RecordReader:
         if done.get("outcome") != "completed":
             return ToolOutcome(failure=error or "The container exited without reporting completion.")
         coverage = _read_coverage(done.get("coverage", {}))
+        reason = parse_reason(done.get("reason"))
+        if coverage is None:
+            error, reason = f"{COVERAGE_DROPPED} {error or ''}".strip(), reason or JobReason.INCOMPLETE
         return ToolOutcome(
             complete=done.get("complete") is True and coverage is not None,
             reachable=done.get("reachable") is True,
             coverage=coverage or {},
             note=error,
-            reason=parse_reason(done.get("reason")),
+            reason=reason,
             rejected=sum_rejections(done.get("rejected")),
         )
 

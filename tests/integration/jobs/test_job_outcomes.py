@@ -12,6 +12,7 @@ from runlane.db.connection import Pool
 from runlane.probes.job import ProbeResult
 from runlane.protocol import ClaimedJob
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inventory.merge import merge
 from runlane.registry.jobs.staging import ResultSubmission
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.lines import DoneLine, parse_line
@@ -23,7 +24,7 @@ from runlane.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
-from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.merge_harness import MergeHarness, discard_events
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -79,6 +80,29 @@ async def admit(site: MergeHarness, tool: str) -> list[tuple[str | None, str]]:
     WHERE workspace_id = $1 AND run_id = $2 AND asset_id = $3 ORDER BY ordinal
     """
     return [(row[0], row[1]) for row in await site.rows(jobs, run.run_id, site.asset_id)]
+
+
+async def test_host_with_many_addresses_gets_a_job_for_each(merge_harness: MergeHarness) -> None:
+    addresses = [f"127.7.1.{number}" for number in range(10, 50)]
+    record = {"name": "app.lab.test", "records": {"A": addresses}}
+    await merge_harness.merge(Category.SUBDOMAINS, merge_harness.job(Category.SUBDOMAINS, record, minute=1))
+
+    assert [address for address, _ in await admit(merge_harness, "portprobe")] == addresses
+
+
+async def test_names_beyond_the_limit_of_a_job_are_flagged(merge_harness: MergeHarness) -> None:
+    site, kind = merge_harness, Category.URL_DISCOVERY
+    pages = [
+        {"url": f"http://app.lab.test/{page}", "depth": 1, "source": "link"}
+        | {"names": [f"{page}{number}.lab.test" for number in range(600)]}
+        for page in "ab"
+    ]
+    fitting, exceeding = site.job(kind, pages[0], minute=1), site.job(kind, *pages, minute=2)
+
+    async with site.pool.acquire() as conn, conn.transaction():
+        summaries = await merge(conn, kind, [fitting, exceeding], discard_events)
+
+    assert [summaries[job.job_id].has_omitted_names for job in (fitting, exceeding)] == [False, True]
 
 
 async def test_jobs_go_to_every_current_address_and_no_former_one(merge_harness: MergeHarness) -> None:

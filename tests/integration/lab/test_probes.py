@@ -188,9 +188,7 @@ def test_scan_of_small_lab_matches_the_manifest(small: Scan) -> None:
 def test_every_job_completes(full: Scan, tool: str) -> None:
     outcomes = {(result["outcome"], result["error"], result["complete"]) for result in full.done[tool]}
 
-    cut_off = {
-        each for each in outcomes if re.search(r"/calendar\S+: Pages more than 3 links", each[1] or "")
-    }
+    cut_off = {each for each in outcomes if re.search(r"/calendar\S+: Pages more than 3 links", str(each[1]))}
     assert outcomes - cut_off == {("completed", None, True)}
     assert len(cut_off) == (tool in ("webcrawl", "webcheck"))  # The lab's calendar has no end.
 

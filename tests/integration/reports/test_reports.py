@@ -168,7 +168,9 @@ async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, ow
     full = await scan(merge_harness, 3, EXPOSED_GIT)
 
     assert await changes(owner, narrow) == await changes(owner, full) == set()
-    assert (await get(owner, "report", run=narrow))["warnings"][-1].endswith("did not recheck: 1.")
+    report = await get(owner, "report", run=narrow)
+    assert report["warnings"][-1].endswith("did not recheck: 1.")
+    assert list(report["not_rechecked"].values()) == [1]
 
 
 async def test_late_merge_reports_only_its_own_findings(merge_harness: MergeHarness, owner: Caller) -> None:
@@ -260,6 +262,7 @@ async def test_oversized_results_fail_instead_of_being_truncated(
 ) -> None:
     run_id = await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
     monkeypatch.setattr("runlane.reports.model.MAX_ENTRIES", 1)
+    monkeypatch.setattr("runlane.reports.model.MAX_HOSTS", 1)
     monkeypatch.setattr("runlane.registry.inventory.history.MAX_CHANGES", 1)
 
     assert_problem(await owner.http.get("/v1/report"), 422, "report.too_large")

@@ -1,5 +1,7 @@
 """Runs executed by a real scan worker against the real API, PostgreSQL and Temporal."""
 
+import os
+import signal
 from uuid import UUID
 
 import pytest
@@ -10,7 +12,7 @@ from runlane.registry.runs.cancel import cancel_job, cancel_run
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
 from runlane.settings import Settings
-from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true
+from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true, run_core_services
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -44,6 +46,25 @@ async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) 
     assert await full_deployment.pool.fetchval("SELECT array_agg(DISTINCT argv[1]) FROM job_attempts") == [
         "runlane.probes.noop"
     ]
+
+
+async def test_jobs_of_a_killed_probe_process_are_repeated_singly_and_uncharged(
+    deployment: WorkerHarness,
+) -> None:
+    settings = deployment.settings.model_copy(update={"dispatch_min_batch_size": 3})
+    async with run_core_services(settings), deployment.scan_worker():
+        run_id = await deployment.start_run(3, {"hang_first": 1})
+        await until(lambda: deployment.has_status(run_id, "in_progress", 3))
+        await until(lambda: is_true(tool_pids(deployment)))
+        (pid,) = await tool_pids(deployment)
+
+        os.kill(pid, signal.SIGKILL)
+
+        assert await deployment.wait_for_run(run_id) == "completed"
+
+    assert await deployment.attempts(run_id) == {"lost": 3, "completed": 3}
+    summary = "SELECT sum(failures), count(DISTINCT dispatch_id) FROM jobs WHERE run_id = $1"
+    assert [tuple(row) for row in await deployment.pool.fetch(summary, run_id)] == [(0, 3)]
 
 
 async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, settings: Settings) -> None:

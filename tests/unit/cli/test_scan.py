@@ -157,6 +157,38 @@ def test_private_resolver_must_be_allowed(tmp_path: Path) -> None:
     assert result.err.endswith("--allow ::1/128\n")
 
 
+def scan_report(*gaps: tuple[str, str], warning: str | None = None, **fields: object) -> Json:
+    summary = {"warning": warning, "gaps": [{"status": a, "reason": b, "jobs": 1} for a, b in gaps]}
+    return {"run": {"status": "completed"}, "summary": summary, "findings": [], "not_rechecked": {}, **fields}
+
+
+@pytest.mark.parametrize(
+    ("report", "code"),
+    [
+        (scan_report(("failed", "budget")), 7),
+        (scan_report(("failed", "merge")), 7),
+        (scan_report(("cancelled", "cancelled")), 7),
+        (scan_report(("completed", "partly_failed")), 7),
+        (scan_report(not_rechecked={"critical": 1}), 7),
+        (scan_report(not_rechecked={"low": 1}), 0),
+        (scan_report(("completed", "unreachable"), ("skipped", "out_of_scope")), 0),
+    ],
+)
+def test_fail_on_passes_an_incomplete_scan_only_on_request(report: Json, code: int) -> None:
+    wanted = ["high", "critical"]
+
+    assert exit_code(report, wanted) == code
+    assert exit_code(report, wanted, allow_incomplete=True) == exit_code(report, []) == 0
+
+
+def test_matching_finding_outranks_a_failed_run() -> None:
+    finding = {"severity": "high", "verdict": None, "is_exploited": False}
+    report = scan_report(("failed", "budget"), warning="The run failed.", findings=[finding])
+
+    assert exit_code(report, ["high"]) == 10
+    assert exit_code(report, ["critical"], allow_incomplete=True) == 7
+
+
 @pytest.mark.parametrize(
     ("fail_on", "verdict", "code"),
     [
@@ -174,14 +206,14 @@ def test_fail_on_counts_severe_or_exploited_findings(fail_on: str | None, verdic
         {"severity": "high", "verdict": None, "is_exploited": False},
         {"severity": "low", "verdict": verdict, "is_exploited": True},
     ]
-    report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "findings": findings}
+    report: Json = scan_report(findings=findings)
     wanted = parse_request(["a.test"], fail_on=fail_on).fail_on
 
     assert exit_code(report | {"has_exploitation_data": True}, wanted) == code
 
 
 def test_fail_on_exploited_does_not_pass_without_data(capsys: pytest.CaptureFixture[str]) -> None:
-    report: Json = {"run": {"status": "completed"}, "summary": {"warning": None}, "findings": []}
+    report: Json = scan_report()
     report["has_exploitation_data"] = False
 
     assert [exit_code(report, [each]) for each in ("high", "exploited")] == [0, 7]

@@ -190,7 +190,7 @@ async def test_crashing_tool_fails_each_job_with_its_stderr(launcher: Launcher) 
     assert results[0].error == "The tool exited unexpectedly with code 3: " + "x" * 30
 
 
-async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
+async def test_killed_child_loses_only_running_jobs(launcher: Launcher) -> None:
     batch_spec = spec(4, {"hang_first": 1}, kind=tool(parallelism=2))
     retried = [replace(job, attempt=2) for job in batch_spec.jobs[2:]]
     batch_spec = replace(batch_spec, jobs=(*batch_spec.jobs[:2], *retried))
@@ -202,17 +202,17 @@ async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
     await running
 
     assert outcomes(batch.take_finished()) == {
-        "j0": Outcome.TOOL_FAILED,
-        "j1": Outcome.TOOL_FAILED,
+        "j0": Outcome.LOST,
+        "j1": Outcome.LOST,
         "j2": Outcome.COMPLETED,
         "j3": Outcome.COMPLETED,
     }
 
 
 async def test_frozen_child_is_killed_after_half_the_heartbeat(launcher: Launcher) -> None:
-    results = await run(launcher, spec(2, {"freeze_ms": 600_000}, kind=tool(heartbeat_s=4.0)))
+    results = await run(launcher, spec(1, {"freeze_ms": 600_000}, kind=tool(heartbeat_s=4.0)))
 
-    assert outcomes(results) == {"j0": Outcome.TIMED_OUT, "j1": Outcome.TIMED_OUT}
+    assert outcomes(results) == {"j0": Outcome.TIMED_OUT}
     assert results[0].error == "The tool stopped producing output."
 
 

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import (
-    MAX_COVERAGE_BYTES,
     MAX_ERROR_CHARS,
     DoneLine,
     InvalidLine,
@@ -20,6 +19,7 @@ from runlane.scanner.lines import (
     encode_jobs,
     parse_line,
 )
+from runlane.tools.outcomes import COVERAGE_DROPPED, MAX_COVERAGE_BYTES, JobReason
 
 
 def done(**fields: object) -> bytes:
@@ -63,6 +63,7 @@ def test_oversized_coverage_is_dropped_and_the_result_is_not_complete() -> None:
 
     assert isinstance(line, DoneLine)
     assert (line.complete, line.coverage) == (False, {})
+    assert (line.reason, line.error) == (JobReason.INCOMPLETE, COVERAGE_DROPPED)
 
 
 def test_long_error_is_truncated() -> None:
@@ -104,7 +105,7 @@ def test_deeply_nested_values_are_dropped() -> None:
 
     assert parse_line(b'{"job":"a","record":%b}' % deep) == InvalidLine()
     reported = parse_line(b'{"job":"a","done":{"outcome":"completed","complete":true,"coverage":%b}}' % deep)
-    assert reported == DoneLine("a", Outcome.COMPLETED)
+    assert reported == DoneLine("a", Outcome.COMPLETED, COVERAGE_DROPPED, reason=JobReason.INCOMPLETE)
 
 
 def test_job_line_joins_common_options_and_the_attempt() -> None:
