@@ -2,8 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -23,6 +23,7 @@ from runlane.settings import Settings
 from runlane.work import applications
 from runlane.work.claims import PLANNER_SETTINGS, find_queues
 from runlane.work.functions import WorkerFunctions
+from runlane.work.registry import load_kinds
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.liveness import LOCK_FOLDER, hold_lock, watch_for_dead_workers
@@ -69,11 +70,10 @@ async def register_application(settings: Settings) -> Program:
         pool.acquire() as conn,
         conn.transaction(),
     ):
-        await applications.register_kinds(conn, program.kinds, loader, program.origin)
+        await applications.register_kinds(
+            conn, program.kinds, loader, program.modules, directory=program.directory
+        )
         await applications.mark_stopped(conn, loader)
-        if others := await applications.find_other_origins(conn, loader):
-            remedy = "If these are different applications, set RUNLANE_WORK_APP_NAME in each."
-            log.warning("work_tasks_shared", origin=program.origin, others=others, remedy=remedy)
     return program
 
 
@@ -116,10 +116,25 @@ async def _keep_registered(
     pool: Pool, executor: WorkExecutor, program: Program, queues: Sequence[str]
 ) -> None:
     while True:
-        async with pool.acquire() as conn, conn.transaction():
-            await applications.register_kinds(conn, program.kinds, executor.worker, program.origin, queues)
-            executor.add_queues(await find_queues(conn))
-        await asyncio.sleep(applications.HEARTBEAT_INTERVAL.total_seconds())
+        await pause(applications.HEARTBEAT_INTERVAL, executor.kinds_changed)
+        executor.kinds_changed.clear()
+        await _register(pool, executor, program, queues)
+
+
+async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues: Sequence[str]) -> None:
+    async with pool.acquire() as conn, conn.transaction():
+        await applications.register_kinds(conn, program.kinds, executor.worker, program.modules, queues)
+        executor.add_queues(await find_queues(conn))
+        executor.adopt_limits(await load_kinds(conn, [kind.name for kind in program.kinds]))
+
+
+@contextmanager
+def _cancelling(tasks: Sequence[asyncio.Task[None]]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 @asynccontextmanager
@@ -158,25 +173,21 @@ async def _serve(
     )
     recover = partial(watch_for_dead_workers, pool, lock_folder)
     try:
-        if application:  # Another application may have taken a name since this one was loaded.
-            async with pool.acquire() as conn, conn.transaction():
-                await applications.register_kinds(
-                    conn, application.kinds, incarnation, application.origin, queues
-                )
         async with WorkExecutor.open(pool, config) as executor:
+            heartbeats = []
+            if application:  # Another application may have taken a name since this one was loaded.
+                await _register(pool, executor, application, queues)
+                renew = partial(_keep_registered, pool, executor, application, queues)
+                heartbeats.append(
+                    asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient))
+                )
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
             loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
-            if application:
-                renew = partial(_keep_registered, pool, executor, application, queues)
-                loops.append(asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient)))
-            try:
-                with monitor_database(pool):
+            with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
+                with _cancelling(loops), monitor_database(pool):
                     yield
-            finally:
-                for loop in loops:
-                    loop.cancel()
-            await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
+                await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
         with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
             async with asyncio.timeout(3), pool.acquire() as conn:
                 await applications.mark_stopped(conn, incarnation)

@@ -423,7 +423,7 @@ class Settings(BaseSettings):
     work_app_name: str = Field(
         "",
         description="Application that owns those tasks. Defaults to the project's name in pyproject.toml, "
-        "or else to each task's top-level package.",
+        "or else to one that is derived from the directory's path.",
     )
     work_queues: str = Field(
         "", description="Comma-separated queues that a queue worker serves. Empty for all."

@@ -1,7 +1,6 @@
 """Routes for work items, which are the tasks in the background work queue."""
 
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
 from functools import cache
 from typing import Annotated
 
@@ -24,6 +23,7 @@ from api.work_items.schemas import (
     ItemId,
     NewWorkItem,
     NewWorkItems,
+    ReleaseWorkItemsRequest,
     RetryWorkItemsRequest,
     WorkCounts,
     WorkDeadLetter,
@@ -41,7 +41,7 @@ from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.work import admin, dead_letters, enqueue, queries
 from runlane.work.kinds import AnyKind, AttemptLimits
-from runlane.work.model import NewItem, get_limit_key
+from runlane.work.model import NewItem, build_item
 from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
 
@@ -126,6 +126,17 @@ async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest
     return WorkItemsChanged(items=len(changed))
 
 
+@router.post("/work-items/release", responses=problems(Conflict))
+async def release_work_items(access: WriteWorkItems, body: ReleaseWorkItemsRequest) -> WorkItemsChanged:
+    """End the leases of a dead queue worker, so that the next live one recovers its running items.
+
+    They run again, except started items with `max_attempts=1`, which fail.
+    """
+    audit = access.audit_context(body.reason)
+    count = await admin.release_items(access.conn, access.workspace_id, body.worker, audit, force=body.force)
+    return WorkItemsChanged(items=count)
+
+
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Get a work item with its history, its dependencies and the items that block it.
@@ -172,7 +183,7 @@ def _validate_items(
     get_validator = cache(lambda name: build_payload_validator(kinds[name]))
     for index, item in enumerate(items):
         try:
-            kind = require_kind(kinds, item.kind)
+            kind = require_kind(kinds, item.kind, item.function, item.application or "")
             validated.append(_new_item(kind, item, get_validator(item.kind)(item.payload), provenance))
         except Invalid as error:
             first = first or error
@@ -201,17 +212,16 @@ def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> li
 
 
 def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mapping[str, object]) -> NewItem:
-    return NewItem(
-        kind=kind.name,
-        queue=kind.queue,
-        priority=kind.priority if item.priority is None else item.priority,
-        payload=payload,
+    return build_item(
+        kind,
+        payload,
+        priority=item.priority,
         key=item.key,
         release_key=item.release_key,
-        limit_key=get_limit_key(kind, payload),
+        debounce_s=item.debounce_s,
         source=item.source,
         run_after=item.run_after,
-        delay=timedelta(seconds=item.delay_s),
+        delay_s=item.delay_s,
         after=tuple(item.after),
         provenance=provenance,
     )

@@ -15,8 +15,8 @@ from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
-from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
-from runlane_sdk.kinds import KIND_NAME, PRIORITIES, QUEUE_NAME
+from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY, ReleaseKey
+from runlane_sdk.kinds import KIND_NAME, MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, PRIORITIES, QUEUE_NAME
 
 
 def _strip_prefix(value: object) -> object:
@@ -28,7 +28,7 @@ _ItemIdText = Annotated[str, Field(pattern=f"^({names.WORK_ID_PREFIX})?[0-9a-fA-
 ItemId = Annotated[UUID, BeforeValidator(_strip_prefix, json_schema_input_type=_ItemIdText)]
 """An item's UUID, optionally in the specification's form `work_item:<uuid>`."""
 
-KindName = Annotated[str, Field(max_length=64, pattern=KIND_NAME)]
+KindName = Annotated[str, Field(max_length=MAX_NAME_LENGTH, pattern=KIND_NAME)]
 QueueName = Annotated[str, Field(max_length=64, pattern=QUEUE_NAME)]
 ReasonName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_.]*$")]
 Text = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_KEY_LENGTH)]
@@ -84,12 +84,27 @@ class CancelWorkItemsRequest(RetryWorkItemsRequest):
         return replace(super().selector, status=self.status)
 
 
+class ReleaseWorkItemsRequest(ReasonRequest):
+    """A dead queue worker whose running items are to be recovered."""
+
+    worker: Text = Field(description="The `worker` of one of its items.")
+    force: bool = Field(False, description="Release them even if the worker has missed no heartbeat.")
+
+
 class NewWorkItem(RequestModel):
     """A work item to enqueue."""
 
     opaque_key = "payload"
 
     kind: KindName
+    function: Printable = Field(
+        "",
+        max_length=MAX_FUNCTION_LENGTH,
+        description="Refuse the item unless the kind is this function, given as `[project:]import.path`.",
+    )
+    application: Text | None = Field(
+        None, description="Refuse the item unless this application has the kind."
+    )
     payload: JsonObject = Field(
         default_factory=dict, description="Must match the kind's schema; 256 KiB at most."
     )
@@ -99,7 +114,17 @@ class NewWorkItem(RequestModel):
         description="Dependencies, as item ids or zero-based indexes in this request.",
     )
     key: Text | None = Field(None, description="Idempotency key. It never expires.")
-    release_key: bool = Field(False, description="Take `key` from an earlier item if that item has ended.")
+    release_key: ReleaseKey = Field(
+        False,
+        description="Take `key` from an earlier item once that has been claimed (true) or has ended (`end`). "
+        "The new item starts after the earlier one has ended.",
+    )
+    debounce_s: float | None = Field(
+        None,
+        ge=0,
+        le=MAX_START_DELAY.total_seconds(),
+        description="Like `release_key`, but replace an unclaimed item's payload and wait these seconds.",
+    )
     source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
     priority: int | None = Field(
         None,
@@ -144,9 +169,9 @@ class WorkItemChanged(ResponseModel):
 
 
 class WorkItemsChanged(ResponseModel):
-    """The number of work items that a bulk request retried or cancelled.
+    """The number of work items that a bulk request retried, cancelled or released.
 
-    One request changes at most 1,000 items, so repeat it until this number is zero.
+    One request retries or cancels at most 1,000 items, so repeat it until this number is zero.
     """
 
     items: int
@@ -162,6 +187,7 @@ class WorkItem(ResponseModel):
     priority: int
     aged: int = Field(description="Priority levels gained by waiting, included in `priority`.")
     key: str | None
+    predecessor_id: UUID | None = Field(description="The previous holder of `key`, which must end first.")
     source: str | None
     open_deps: int = Field(description="Number of dependencies that are not done.")
     run_after: datetime
@@ -173,7 +199,7 @@ class WorkItem(ResponseModel):
     lease_expires_at: datetime | None
     reason: str | None = Field(description="Why the item failed or was cancelled.")
     last_error: str | None
-    warning: str | None = Field(description="Why no running worker can run this item, if that is so.")
+    warning: str | None = Field(description="Why the item is not making progress, if a worker is missing.")
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None

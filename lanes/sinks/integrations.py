@@ -25,13 +25,16 @@ class IntegrationsSink(Sink):
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         """Return only the events for which there was already an integration or a task when they occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
-        for_tasks = {event.sequence for event, _ in await triggers.match_events(conn, events)}
+        for_tasks = {
+            event.envelope.id for event, _ in await triggers.match_events(conn, triggers.from_bus(events))
+        }
         return [
             e
             for e in events
-            if e.sequence in for_tasks or ((start := since.get(e.envelope.workspace_id)) and e.time >= start)
+            if e.envelope.id in for_tasks
+            or ((start := since.get(e.envelope.workspace_id)) and e.time >= start)
         ]
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await deliveries.enqueue_deliveries(conn, [deliveries.OutboundEvent(event) for event in events])
-        await triggers.enqueue_for_events(conn, events)
+        await triggers.enqueue_for_events(conn, triggers.from_bus(events))

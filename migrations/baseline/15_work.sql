@@ -5,7 +5,7 @@ CREATE TABLE work_kinds (
   spec jsonb NOT NULL,
   registered_at timestamptz NOT NULL,
   worker text NOT NULL,
-  origin text NOT NULL,
+  modules text[] NOT NULL,
   lanes text[] NOT NULL,
   live_until timestamptz NOT NULL,
   triggered_since timestamptz,
@@ -19,7 +19,7 @@ COMMENT ON TABLE work_kinds IS 'A work kind that a queue worker has loaded from 
 CREATE TABLE work_items (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   id uuid NOT NULL DEFAULT uuidv7(),
-  kind text NOT NULL CHECK (length(kind) BETWEEN 1 AND 100),
+  kind text NOT NULL CHECK (length(kind) BETWEEN 1 AND 200),
   lane text NOT NULL CHECK (length(lane) BETWEEN 1 AND 100),
   status text NOT NULL
     CHECK (status IN ('pending', 'runnable', 'running', 'done', 'failed', 'cancelled')),
@@ -45,6 +45,8 @@ CREATE TABLE work_items (
   earlier_attempts integer NOT NULL DEFAULT 0,
   refused_by text[],
   limit_key bigint,
+  predecessor_id uuid,
+  is_unrepeatable boolean NOT NULL DEFAULT false,
   PRIMARY KEY (workspace_id, id),
   CHECK ((key IS NULL) = (body_hash IS NULL)),
   CHECK ((status IN ('done', 'failed', 'cancelled')) = (ended_at IS NOT NULL)),
@@ -65,6 +67,8 @@ COMMENT ON COLUMN work_items.epoch IS 'Number of manual retries.';
 COMMENT ON COLUMN work_items.lease_token IS 'Token of the last claim, unless that claim was voided.';
 COMMENT ON COLUMN work_items.worker IS 'Worker incarnation that claimed it last.';
 COMMENT ON COLUMN work_items.reason IS 'Why it failed or was cancelled.';
+COMMENT ON COLUMN work_items.predecessor_id IS 'Previous holder of the key, which must end before this item starts.';
+COMMENT ON COLUMN work_items.is_unrepeatable IS 'An attempt that may run at most once has started.';
 COMMENT ON COLUMN work_items.aged IS 'Priority gained through ageing.';
 CREATE UNIQUE INDEX work_items_key ON work_items (workspace_id, key) WHERE key IS NOT NULL;
 CREATE INDEX work_items_source ON work_items (workspace_id, source, id) WHERE source IS NOT NULL;
@@ -181,9 +185,11 @@ RETURNS uuid LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_
 DECLARE
   item uuid := uuidv7();
   matches uuid[];
-  spec jsonb := (SELECT k.spec FROM public.work_kinds k WHERE k.name = kind
-                 ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC LIMIT 1);
-  per text := spec ->> 'per';
+  versions jsonb[] := ARRAY(SELECT k.spec FROM public.work_kinds k WHERE k.name = kind
+                            ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC);
+  spec jsonb := versions[1];
+  per text := (SELECT v ->> 'per' FROM unnest(versions) AS v
+               WHERE coalesce(v ->> 'concurrency', v ->> 'rate') IS NOT NULL LIMIT 1);
 BEGIN
   PERFORM set_config('runlane.enqueue_in', workspace, true);
   matches := ARRAY(SELECT id FROM public.workspaces WHERE workspace IN (id::text, name) AND deleted_at IS NULL);

@@ -86,6 +86,7 @@ class AuditAction(StrEnum):
     TARGETS_TAG = "targets.tag"
     WORK_CANCEL = "work.cancel"
     WORK_ENQUEUE = "work.enqueue"
+    WORK_RELEASE = "work.release"
     WORK_RETRY = "work.retry"
     WORKER_DELETE = "worker.delete"
     WORKER_DRAIN = "worker.drain"

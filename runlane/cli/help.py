@@ -132,6 +132,7 @@ target group add production lab.test
 target network create office 10.1.0.0/16
 work enqueue @items.json
 work list --status failed
+work release WORKER
 work retry @last
 worker scan
 worker list

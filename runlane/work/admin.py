@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Cancellation and manual retry of work items by an operator, individually or in bulk."""
+"""Cancellation, manual retry and release of work items by an operator."""
 
 from typing import Final
 from uuid import UUID
@@ -7,7 +7,7 @@ from uuid import UUID
 from sqlalchemy import func, select, update
 
 from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
@@ -17,7 +17,9 @@ from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.registry.inventory.triage import CAUSE_BULK
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
+from runlane.work.queries import IS_STALLED
 from runlane.work.states import WorkStatus, WorkVerb, allows_sql
 
 CHUNK_SIZE: Final = 1_000
@@ -89,6 +91,7 @@ async def cancel_items(
             .values(ended_at=now, lease_until=now, outcome=AttemptOutcome.CANCELLED),
         )
         await query.execute(conn, select(func.pg_notify(names.WORK_STOPS_CHANNEL, "")))
+    await conn.execute(NOTIFY_WORKERS)  # An item may have taken the key of one of these.
     cause = CAUSE_BULK if len(rows) > 1 else None
     item_events = [events.item_cancelled(row, audit, cause) for row in rows]
     await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_CANCEL, audit)])
@@ -103,6 +106,7 @@ WITH chosen AS MATERIALIZED (
 )
 UPDATE work_items w
 SET status = '{WorkStatus.RUNNABLE}', run_after = clock_timestamp(), failures = 0, losses = 0,
+    is_unrepeatable = false,
     priority = w.priority - w.aged, aged = 0, earlier_attempts = w.attempt,
     epoch = w.epoch + 1, lease_token = NULL, worker = NULL, reason = NULL, ended_at = NULL, archived_at = NULL
 FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
@@ -161,6 +165,34 @@ async def retry_items(
     await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_RETRY, audit)])
     await conn.execute(NOTIFY_WORKERS)
     return ids
+
+
+async def release_items(
+    conn: Connection, workspace_id: UUID, worker: str, audit: AuditContext, *, force: bool = False
+) -> int:
+    """End a dead worker's leases in a workspace, and return the number of its running items.
+
+    The next claim of any worker recovers them as after a crash. Idempotent.
+
+    Raises:
+        Conflict: The worker is not known to have stopped, and `force` is false (`work.worker_alive`).
+    """
+    item = work_items.c
+    held = item.workspace_id == workspace_id, item.worker == worker, item.lease_expires_at.is_not(None)
+    if not await query.exists(conn, work_items, *held):
+        return 0
+    if not force and not await query.exists(conn, work_items, *held, IS_STALLED):
+        raise Conflict(
+            f"Worker {worker} has missed no heartbeat, so it may still be running its items. Wait until they "
+            "show a warning, or use --force if you know that it is dead.",
+            code="work.worker_alive",
+        )
+    count = await expire_leases(conn, worker, workspace_id)
+    subject, value = names.workspace_subject(workspace_id), f"{count} items of {worker}"
+    await record_audit(
+        conn, audit, AuditEntry(AuditAction.WORK_RELEASE, workspace_id, subject, None, value=value)
+    )
+    return count
 
 
 async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkStatus:

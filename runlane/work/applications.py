@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Registration of the kinds that each queue worker has loaded from an application.
 
 Workers with different versions of the code run side by side during a deploy. Each keeps its own rows in
@@ -6,23 +7,29 @@ Workers with different versions of the code run side by side during a deploy. Ea
 
 import json
 from collections.abc import Iterable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Final
 
 from sqlalchemy import func, select, update
 
+from runlane.bus.audit import AuditContext
+from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
+from runlane.work.admin import CHUNK_SIZE, cancel_items
 from runlane.work.kinds import AnyKind
+from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN
+from runlane.work.states import RUNNABLE_WORK
 from runlane_sdk.kinds import KindSpec
 
 HEARTBEAT_INTERVAL: Final = timedelta(seconds=10)
 LIVE_FOR: Final = 3 * HEARTBEAT_INTERVAL
 ACCEPTED_FOR: Final = timedelta(minutes=10)
-"""How long the API accepts a replaced version, so that a restart of its only worker rejects nothing."""
+"""How long a replaced version keeps its payloads and events, so that restarting its worker loses nothing."""
 
 _LOCK: Final = "work_kinds"
 
@@ -34,9 +41,24 @@ WHERE CASE WHEN k.spec -> 'application' <> s -> 'application' THEN k.live_until 
 LIMIT 1
 """
 
+# A worker that loads all of another's modules would itself have found two functions with one name.
+_FIND_OTHER_FUNCTIONS: Final = """
+SELECT k.name, k.spec ->> 'function' AS owner, s ->> 'function' AS other,
+  k.live_until > statement_timestamp() AS is_live
+FROM unnest($1::jsonb[]) AS s JOIN work_kinds k ON k.name = s ->> 'name'
+WHERE k.spec -> 'application' = s -> 'application'
+  AND NOT (k.modules <@ $2::text[] OR k.modules @> $2::text[])
+  AND (SELECT count(DISTINCT path) = 3 AND every(path <> '') FROM unnest(ARRAY[
+    k.name, split_part(k.spec ->> 'function', ':', -1), split_part(s ->> 'function', ':', -1)]) AS path)
+"""
+
+# A version keeps the time at which it first appeared, so that restarting an old worker does not make it new.
 _REGISTER: Final = """
-INSERT INTO work_kinds (name, spec, worker, origin, lanes, registered_at, live_until, triggered_since)
-SELECT s ->> 'name', s, $2, $3, $4, statement_timestamp(), statement_timestamp() + $5::interval,
+INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since)
+SELECT s ->> 'name', s, $2, $3, $4,
+  (SELECT coalesce(min(k.registered_at), statement_timestamp()) FROM work_kinds k
+   WHERE k.name = s ->> 'name' AND k.spec = s),
+  statement_timestamp() + $5::interval,
   CASE WHEN s ->> 'cron' IS NOT NULL OR s -> 'on' <> '[]' THEN (
     SELECT coalesce(min(k.triggered_since), statement_timestamp()) FROM work_kinds k
     WHERE k.name = s ->> 'name' AND k.spec -> 'cron' = s -> 'cron'
@@ -44,27 +66,51 @@ SELECT s ->> 'name', s, $2, $3, $4, statement_timestamp(), statement_timestamp()
   ) END
 FROM unnest($1::jsonb[]) AS s
 ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until
+RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
 """
 
-_REMOVE_REPLACED: Final = """
+REPLACES: Final = """
+own.spec -> 'application' = k.spec -> 'application' AND (own.name = k.name OR own.modules @> k.modules)
+"""
+"""SQL condition: the worker of row `own` has another version of the task in row `k`, or has deleted it."""
+
+_REMOVE_REPLACED: Final = f"""
 DELETE FROM work_kinds k WHERE k.live_until < statement_timestamp() AND EXISTS (
   SELECT FROM work_kinds own WHERE own.worker = $1 AND (
     (own.name = k.name AND own.spec -> 'application' <> k.spec -> 'application')
-    OR ((own.name = k.name OR own.origin = k.origin)
-      AND k.live_until < statement_timestamp() - $2::interval)))
+    OR ({REPLACES} AND k.live_until < statement_timestamp() - $2::interval)))
+RETURNING name, live_until, spec -> 'on' <> '[]' AS had_events
 """
+
+# The items that were enqueued only in case a stopped version ($1, stopped at $2) would return.
+_FIND_UNSUBSCRIBED: Final = f"""
+SELECT w.workspace_id, array_agg(w.id) AS ids
+FROM work_items w JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
+WHERE {RUNNABLE_WORK} AND w.kind = $1 AND w.created_at >= $2 AND d.provenance ? 'on' AND NOT EXISTS (
+  SELECT FROM work_kinds k WHERE k.name = $1
+    AND k.spec -> 'on' ?| ARRAY(SELECT jsonb_array_elements_text(d.provenance -> 'on')))
+GROUP BY w.workspace_id
+"""
+
+_NOTIFY: Final = select(func.pg_notify(names.WORK_KINDS_CHANNEL, ""))
 
 
 async def register_kinds(
-    conn: Connection, kinds: Iterable[AnyKind], worker: str = "", origin: str = "", queues: Sequence[str] = ()
+    conn: Connection,
+    kinds: Iterable[AnyKind],
+    worker: str = "",
+    modules: Sequence[str] = (),
+    queues: Sequence[str] = (),
+    directory: Path | None = None,
 ) -> None:
     """Record that a worker runs these kinds for the next `LIVE_FOR`, in `queues` or else in all queues.
 
-    Kinds with a built-in name are skipped. `origin` identifies the modules, so that kinds that they no
-    longer define can be removed.
+    Kinds with a built-in name are skipped. `modules` are those that the worker was told to load from
+    `directory`, so that kinds that they no longer define can be removed.
 
     Raises:
-        Invalid: Another application has a live worker or unfinished items for a name (`kind.application`).
+        Invalid: Another application has a live worker or unfinished items for a name, or another function
+            still has it (`kind.application`).
     """
     specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds if kind.name not in BUILT_IN]
     values = [json.loads(spec.model_dump_json()) for spec in specs]
@@ -79,18 +125,40 @@ async def register_kinds(
             "that application.",
             code="kind.application",
         )
-    await conn.execute(_REGISTER, values, worker, origin, queues, LIVE_FOR)
-    await conn.execute(_REMOVE_REPLACED, worker, ACCEPTED_FOR)
+    for name, owner, other, is_live in await conn.fetch(_FIND_OTHER_FUNCTIONS, values, modules):
+        if is_live or (directory and _still_defines(directory, owner, name)):
+            raise Invalid(
+                f"The name {name} belongs to {owner}, so {other} needs another name. If the function has "
+                "moved, keep the earlier --app modules, or stop their workers first.",
+                code="kind.application",
+            )
+    if any(await query.fetch_values(conn, _REGISTER, values, worker, modules, queues, LIVE_FOR)):
+        await query.execute(conn, _NOTIFY)
+    for name, stopped_at, had_events in await conn.fetch(_REMOVE_REPLACED, worker, ACCEPTED_FOR):
+        if had_events:
+            await _cancel_unsubscribed(conn, name, stopped_at)
+
+
+def _still_defines(directory: Path, function: str, name: str) -> bool:
+    """Return whether a stopped worker's function is still in its file, rather than moved to another."""
+    *module, defined = function.rpartition(":")[2].split(".")
+    try:
+        source = Path(directory, *module[:-1], f"{module[-1]}.py").read_text()
+    except (OSError, IndexError, ValueError):
+        return False
+    return f"def {defined}(" in source and (f'"{name}"' in source or f"'{name}'" in source)
+
+
+async def _cancel_unsubscribed(conn: Connection, name: str, stopped_at: datetime) -> None:
+    audit = AuditContext(reason="No deployed version of the task subscribes to this event.")
+    for workspace_id, ids in await conn.fetch(_FIND_UNSUBSCRIBED, name, stopped_at):
+        for start in range(0, len(ids), CHUNK_SIZE):
+            await cancel_items(
+                conn, workspace_id, ItemSelector(tuple(ids[start : start + CHUNK_SIZE])), audit
+            )
 
 
 async def mark_stopped(conn: Connection, worker: str) -> None:
     statement = update(work_kinds).where(work_kinds.c.worker == worker)
     await query.execute(conn, statement.values(live_until=func.statement_timestamp()))
-
-
-async def find_other_origins(conn: Connection, worker: str) -> list[str]:
-    """Return the other places from which live workers have loaded any of this worker's kinds."""
-    own, other = work_kinds.c, work_kinds.alias().c
-    statement = select(other.origin).where(own.worker == worker, other.name == own.name)
-    statement = statement.where(other.origin != own.origin, other.live_until > query.clock_timestamp())
-    return await query.fetch_values(conn, statement.distinct())
+    await query.execute(conn, _NOTIFY)

@@ -13,7 +13,8 @@ slow worker can still complete the item until it is claimed again.
 
 If an item's lease expires on `MAX_LOSSES` worker processes in a row, the item is probably crashing them, so
 it is marked as failed. For an item that was claimed in advance, an expiry counts only if the worker had
-recorded starting it (see `runlane.work.leases.record_start`).
+recorded starting it (see `runlane.work.leases.record_start`). An item that may run at most once fails at
+the first expiry after its start.
 
 Source: work queue specification, "Lease-Based Claiming".
 """
@@ -32,6 +33,9 @@ from runlane.work.kinds import eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import (
     GRACE,
+    HAS_NO_PREDECESSOR,
+    INTERRUPTED,
+    INTERRUPTED_ERROR,
     MAX_LOSSES,
     QUARANTINED,
     RUNNABLE_WORK,
@@ -69,7 +73,7 @@ _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row d
 # snapshot. That claim's attempt is invisible and would stay open, so the subquery leaves the item for later.
 _RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
-  SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items w
+  SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
   WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
@@ -84,36 +88,38 @@ lost AS MATERIALIZED (
 ), counted AS MATERIALIZED (
   SELECT l.*, l.id NOT IN (SELECT item_id FROM expired WHERE may_be_unstarted) AS has_started FROM lost l
 ), classified AS MATERIALIZED (
-  SELECT l.*, l.has_started AND l.losses + 1 >= {MAX_LOSSES} AND (
-    SELECT count(DISTINCT latest.worker) FROM (
-      SELECT a.worker FROM work_attempts a
-      WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.may_be_unstarted IS NOT TRUE
-      ORDER BY a.attempt DESC LIMIT l.losses + 1
-    ) AS latest
-  ) >= {MAX_LOSSES} AS is_poison
+  SELECT l.*, CASE WHEN l.is_unrepeatable THEN '{INTERRUPTED}'
+    WHEN l.has_started AND l.losses + 1 >= {MAX_LOSSES} AND (
+      SELECT count(DISTINCT latest.worker) FROM (
+        SELECT a.worker FROM work_attempts a
+        WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.may_be_unstarted IS NOT TRUE
+        ORDER BY a.attempt DESC LIMIT l.losses + 1
+      ) AS latest
+    ) >= {MAX_LOSSES} THEN '{QUARANTINED}' END AS reason
   FROM counted l
 ), recovered AS (
   UPDATE work_items w
-  SET status = CASE WHEN j.is_poison THEN '{WorkStatus.FAILED}' ELSE '{WorkStatus.RUNNABLE}' END,
-      reason = CASE WHEN j.is_poison THEN '{QUARANTINED}' END,
-      ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
+  SET status = CASE WHEN j.reason IS NULL THEN '{WorkStatus.RUNNABLE}' ELSE '{WorkStatus.FAILED}' END,
+      reason = j.reason, ended_at = CASE WHEN j.reason IS NOT NULL THEN clock_timestamp() END,
       losses = w.losses + j.has_started::int, lease_expires_at = NULL
   FROM classified j
   WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {row_allows_sql(WorkVerb.RELEASE)}
   RETURNING w.*
-), errors AS (
-  UPDATE work_item_details d SET last_error = '{_QUARANTINE_ERROR}'
-  FROM classified j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
-  SELECT workspace_id, id, epoch, attempt, kind, reason, '{_QUARANTINE_ERROR}' FROM recovered
-  WHERE status = '{WorkStatus.FAILED}'
+  SELECT workspace_id, id, epoch, attempt, kind, reason,
+    CASE WHEN is_unrepeatable THEN '{INTERRUPTED_ERROR}' ELSE '{_QUARANTINE_ERROR}' END
+  FROM recovered WHERE status = '{WorkStatus.FAILED}'
+  RETURNING workspace_id, item_id, error
+), errors AS (
+  UPDATE work_item_details d SET last_error = l.error
+  FROM letters l WHERE d.workspace_id = l.workspace_id AND d.item_id = l.item_id
 )
 """
 
-_IS_ELIGIBLE: Final = """
+_IS_ELIGIBLE: Final = f"""
 w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])
-  AND ($1 = ANY(w.refused_by)) IS NOT TRUE AND {has_capacity}
+  AND ($1 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR}
 """
 _IS_DUE: Final = (
     f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
@@ -242,13 +248,13 @@ async def _recover_or_claim(
 
 def _recovery_event(row: Record) -> Envelope:
     if row["status"] == WorkStatus.FAILED:
-        return events.item_failed(row, QUARANTINED, "work.quarantined")
+        return events.item_failed(row, row["reason"], f"work.{row['reason']}")
     return events.item_released(row, AttemptOutcome.EXPIRED)
 
 
 _IS_WAITING: Final = f"""
 {RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[])
-AND ($4 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND NOT (
+AND ($4 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
     SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """

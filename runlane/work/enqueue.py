@@ -11,6 +11,7 @@ Ids are generated in topological order, so locking by id always locks a dependen
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from graphlib import CycleError, TopologicalSorter
 from itertools import groupby, repeat
 from typing import Final
@@ -21,7 +22,7 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.json_values import is_unstorable
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.idempotency import hash_body
 from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance
 from runlane.work.states import WorkStatus
@@ -62,9 +63,15 @@ def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
         )
     _raise_if_any(_item_errors(items), "work.item")
     _raise_if_any(_dependency_errors(items), "work.dependency")
+    items = _keep_latest_debounced(items)
     hashes = {index: _hash_item(items, index) for index, item in enumerate(items) if item.key is not None}
     first_index = _deduplicate_keys(items, hashes)
     return EnqueuePlan(items, _sort_topologically(items, first_index), first_index, hashes)
+
+
+def _keep_latest_debounced(items: Sequence[NewItem]) -> Sequence[NewItem]:
+    latest = {(item.kind, item.key): item for item in items if item.debounce is not None}
+    return [item if item.debounce is None else latest[item.kind, item.key] for item in items]
 
 
 def _body_mismatch(key: str) -> Invalid:
@@ -85,6 +92,12 @@ def _item_errors(items: Sequence[NewItem]) -> dict[str, str]:
                 errors[f"items.{index}.{name}"] = f"Use 1 to {MAX_KEY_LENGTH} valid characters, without NUL."
         if item.release_key and item.key is None:
             errors[f"items.{index}.release_key"] = "There is no key to release. Set `key` too."
+        if item.debounce is not None and (
+            item.key is None or item.after or item.run_after or item.release_key == "end"
+        ):
+            errors[f"items.{index}.debounce"] = (
+                "Debouncing needs a `key`, and does not work with `after`, `run_after` or release_key='end'."
+            )
         if item.run_after is not None and item.run_after.tzinfo is None:
             errors[f"items.{index}.run_after"] = "The timestamp must include a time zone."
     return errors
@@ -109,9 +122,9 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
     item = items[index]
     after = [_dependency_identity(items, index, dep) for dep in item.after]
     run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
-    return hash_body(
-        [item.kind, item.queue, item.priority, item.source, run_after, sorted(after), item.payload]
-    )
+    # The queue and the default priority belong to the kind's version, which a deploy can change.
+    priority = None if item.has_default_priority else item.priority
+    return hash_body([item.kind, priority, item.source, run_after, sorted(after), item.payload])
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
@@ -157,17 +170,32 @@ FROM generate_series(1, $1) ORDER BY id
 """
 
 _FIND_BY_KEY: Final = """
-SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
+SELECT id, key, kind, body_hash, status, attempt, predecessor_id, ended_at IS NOT NULL AS has_ended
+FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
 """
 
-# coalesce() keeps the planner on work_items_key instead of the index of all ended items.
+# A claim skips locked items, so an unclaimed one cannot start before the caller's writes have committed.
+_LOCK_BY_KEY: Final = f"""
+WITH found AS MATERIALIZED ({_FIND_BY_KEY})
+SELECT w.id, w.key, w.kind, w.body_hash, w.status, w.attempt, w.predecessor_id,
+  w.ended_at IS NOT NULL AS has_ended
+FROM found f JOIN work_items w ON w.workspace_id = $1 AND w.id = f.id AND w.key IS NOT DISTINCT FROM f.key
+ORDER BY f.id FOR NO KEY UPDATE OF w
+"""
+
 _RELEASE_KEYS: Final = """
-WITH ended AS MATERIALIZED (
-  SELECT id FROM work_items
-  WHERE workspace_id = $1 AND key = ANY($2::text[]) AND coalesce(ended_at IS NOT NULL, false)
-  ORDER BY key FOR NO KEY UPDATE
+UPDATE work_items SET key = NULL, body_hash = NULL WHERE workspace_id = $1 AND id = ANY($2::uuid[])
+"""
+
+_REPLACE: Final = f"""
+WITH details AS (
+  UPDATE work_item_details SET payload = $3::text::jsonb WHERE workspace_id = $1 AND item_id = $2
 )
-UPDATE work_items w SET key = NULL, body_hash = NULL FROM ended e WHERE w.workspace_id = $1 AND w.id = e.id
+UPDATE work_items
+SET body_hash = $4, priority = $5, aged = 0, source = $6, run_after = clock_timestamp() + $7::interval,
+    limit_key = jsonb_hash_extended($8::text::jsonb, 0)
+WHERE workspace_id = $1 AND id = $2
+RETURNING pg_notify('{names.WORK_CHANNEL}', '')
 """
 
 _LOCK_DEPENDENCIES: Final = """
@@ -179,14 +207,17 @@ SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[
 _INSERT_TEMPLATE: Final = f"""
 WITH inserted AS (
   INSERT INTO work_items
-    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after, limit_key)
+    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after, limit_key,
+     predecessor_id)
   SELECT $1, i.id, i.kind, i.lane,
     CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
     i.priority, i.key, i.body_hash, i.source, coalesce(i.open_deps, 0),
-    coalesce(i.run_after, clock.at + i.delay, clock.at), jsonb_hash_extended(i.limit_key::jsonb, 0)
+    coalesce(i.run_after, clock.at + i.delay, clock.at), jsonb_hash_extended(i.limit_key::jsonb, 0),
+    i.predecessor_id
   FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
-              $10::timestamptz[], $11::interval[], $12::text[])
-    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay, limit_key),
+              $10::timestamptz[], $11::interval[], $12::text[], $13::uuid[])
+    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay, limit_key,
+          predecessor_id),
     (SELECT clock_timestamp() AS at) AS clock
   ORDER BY i.key, i.id
   {{on_conflict}}
@@ -194,7 +225,7 @@ WITH inserted AS (
 ), details AS (
   INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
   SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
-  FROM unnest($2::uuid[], $13::text[], $14::text[]) AS d (id, payload, provenance)
+  FROM unnest($2::uuid[], $14::text[], $15::text[]) AS d (id, payload, provenance)
   WHERE (SELECT count(*) FROM inserted) = cardinality($2)
 )
 SELECT count(*), CASE WHEN min(open_deps) = 0 THEN pg_notify('{names.WORK_CHANNEL}', '') END FROM inserted
@@ -223,9 +254,11 @@ class _KeyConflict(Exception):
 async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[EnqueueResult]:
     """Enqueue all items or none. Return one result per item, in order.
 
-    If an identical item with the same idempotency key exists, it is returned instead (see `release_key`). A
-    dependency that is already done does not delay the new item. A failed or cancelled dependency keeps the
-    new item pending.
+    If an identical item with the same idempotency key exists, it is returned instead. An item that
+    takes the key from an unfinished one (see `release_key`) is not claimed until that one has ended.
+
+    A dependency that is already done does not delay the new item. A failed or cancelled dependency keeps
+    the new item pending.
 
     Raises:
         Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not
@@ -233,38 +266,65 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     """
     plan = make_plan(items)
     if not plan.hashes:
-        return await _write(conn, workspace_id, plan, {})
-    if released := [item.key for item in items if item.release_key]:
-        await conn.execute(_RELEASE_KEYS, workspace_id, released)
+        return await _write(conn, workspace_id, plan, {}, {})
     while True:  # Terminates, because each retry finds the key that caused the previous conflict.
-        existing = await _find_existing(conn, workspace_id, plan)
         try:
             async with conn.transaction():
-                return await _write(conn, workspace_id, plan, existing)
+                return await _write(conn, workspace_id, plan, *await _resolve_keys(conn, workspace_id, plan))
         except _KeyConflict:
             continue
 
 
-async def _find_existing(conn: Connection, workspace_id: UUID, plan: EnqueuePlan) -> dict[int, EnqueueResult]:
-    """Find the items of a batch that were enqueued before, by looking up their idempotency keys.
+async def _resolve_keys(
+    conn: Connection, workspace_id: UUID, plan: EnqueuePlan
+) -> tuple[dict[int, EnqueueResult], dict[int, UUID | None]]:
+    """Look up the idempotency keys of a batch, and release or debounce the stored items that have them.
 
-    The result maps each such item's index in the batch to the stored item.
+    Returns:
+        By index in the batch: the stored item for each duplicate, and the item that a new one must wait for.
     """
-    keys = [plan.items[index].key for index in plan.hashes]
-    rows = {row["key"]: row for row in await conn.fetch(_FIND_BY_KEY, workspace_id, keys)}
-    existing = {}
-    for index, body_hash in plan.hashes.items():
-        key = plan.items[index].key
-        if key is None or (row := rows.get(key)) is None:
+    keyed = {index: plan.items[index] for index in plan.order if index in plan.hashes}
+    may_change = any(item.release_key or item.debounce is not None for item in keyed.values())
+    keys = [item.key for item in keyed.values()]
+    found = await conn.fetch(_LOCK_BY_KEY if may_change else _FIND_BY_KEY, workspace_id, keys)
+    rows = {row["key"]: row for row in found}
+    existing, predecessors, released = {}, {}, []
+    for index, item in keyed.items():
+        if (row := rows.get(item.key)) is None:
             continue
-        if row["body_hash"] != body_hash:
-            raise _body_mismatch(key)
+        if _can_take_key(item, row):
+            released.append(row["id"])
+            # An item that was cancelled while it waited passes on its own predecessor.
+            predecessors[index] = row["predecessor_id" if row["has_ended"] else "id"]
+            continue
+        if item.debounce is not None and item.kind == row["kind"]:
+            values = (item.payload, plan.hashes[index], item.priority, item.source, _total_delay(item))
+            await conn.execute(_REPLACE, workspace_id, row["id"], *values, item.limit_key)
+        elif row["body_hash"] != plan.hashes[index]:
+            raise _body_mismatch(row["key"])
         existing[index] = EnqueueResult(row["id"], WorkStatus(row["status"]), is_new=False)
-    return existing
+    if released:
+        await conn.execute(_RELEASE_KEYS, workspace_id, released)
+    return existing, predecessors
+
+
+def _can_take_key(item: NewItem, holder: Record) -> bool:
+    if not item.release_key and item.debounce is None:
+        return False
+    is_claimed = holder["attempt"] > 0 and holder["kind"] == item.kind
+    return bool(holder["has_ended"] or (is_claimed and item.release_key != "end"))
+
+
+def _total_delay(item: NewItem) -> timedelta:
+    return item.delay + item.debounce if item.debounce else item.delay
 
 
 async def _write(
-    conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
+    conn: Connection,
+    workspace_id: UUID,
+    plan: EnqueuePlan,
+    existing: dict[int, EnqueueResult],
+    predecessors: Mapping[int, UUID | None],
 ) -> list[EnqueueResult]:
     """Store the items of a batch that are not in `existing`, and return the results of all its items."""
     results = dict(existing)
@@ -273,7 +333,7 @@ async def _write(
         new_ids = dict(zip(new, generated, strict=True))
         edges = await _resolve_edges(conn, workspace_id, plan, new_ids, existing)
         open_deps = Counter(item_id for item_id, _, is_done in edges if not is_done)
-        await _insert_items(conn, workspace_id, plan, new_ids, open_deps)
+        await _insert_items(conn, workspace_id, plan, new_ids, open_deps, predecessors)
         if edges:
             await conn.execute(_INSERT_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
         for index, item_id in new_ids.items():
@@ -328,6 +388,7 @@ async def _insert_items(
     plan: EnqueuePlan,
     new_ids: Mapping[int, UUID],
     open_deps: Mapping[UUID, int],
+    predecessors: Mapping[int, UUID | None],
 ) -> None:
     """Insert items with their payloads, and wake the workers if any of them is runnable."""
     ids, items = list(new_ids.values()), [plan.items[index] for index in new_ids]
@@ -343,8 +404,9 @@ async def _insert_items(
         [item.source for item in items],
         [open_deps.get(item_id) for item_id in ids],
         [item.run_after for item in items],
-        [item.delay for item in items],
+        [_total_delay(item) for item in items],
         [item.limit_key for item in items],
+        [predecessors.get(index) for index in new_ids],
     ]
     inserted = await conn.fetchval(
         _INSERT_KEYED_ITEMS if any(keys) else _INSERT_ITEMS,

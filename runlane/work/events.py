@@ -27,12 +27,11 @@ def item_done(row: Record, *, is_late: bool) -> Envelope:
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
 
 
-def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, object]) -> Envelope:
+def item_emitted(item: ClaimedItem, index: int, payload: WorkItemEmitted) -> Envelope:
     """Build the `work_item.emitted` event, which carries the name and data that a handler passed to `emit`.
 
     `index` is the event's position among those that the handler emitted.
     """
-    payload = WorkItemEmitted(item_id=item.id, kind=item.kind, attempt=item.attempt, name=name, data=data)
     leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
     return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
 

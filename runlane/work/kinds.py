@@ -28,6 +28,11 @@ def eligible_queues(claim_lane: str, served: Sequence[str]) -> list[str]:
     return [each for each in served if claim_lane in (ClaimLane.GENERAL, each)]
 
 
+def runs_at_most_once(kind: AnyKind) -> bool:
+    """Return whether an interrupted attempt fails the item, instead of being repeated."""
+    return kind.max_attempts == 1
+
+
 @dataclass(frozen=True, slots=True)
 class AttemptLimits:
     """The maximum number of attempts for an item, the timeout of each, and the first retry delay."""

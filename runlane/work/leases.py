@@ -46,7 +46,8 @@ WITH held AS MATERIALIZED (
   WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
-  UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
+  UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0,
+    is_unrepeatable = false
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.worker
 ), noted AS (
@@ -68,7 +69,8 @@ WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.COMPLETE)}
 # Index: work_items_leases.
 _EXPIRE: Final = f"""
 WITH held AS MATERIALIZED (
-  SELECT w.workspace_id, w.id FROM work_items w WHERE {RUNNING_WORK} AND w.worker = $1
+  SELECT w.workspace_id, w.id FROM work_items w
+  WHERE {RUNNING_WORK} AND w.worker = $1 AND coalesce(w.workspace_id = $3::uuid, true)
   ORDER BY w.id FOR NO KEY UPDATE
 )
 UPDATE work_items w SET lease_expires_at = least(w.lease_expires_at, statement_timestamp() - $2::interval)
@@ -83,9 +85,15 @@ WITH noted AS (
 UPDATE work_items SET refused_by = worker || refused_by[:999] WHERE workspace_id = $1 AND id = $2
 """
 
-_RECORD_START: Final = """
-UPDATE work_attempts SET may_be_unstarted = false
-WHERE workspace_id = $1 AND item_id = $2 AND token = $3 AND ended_at IS NULL
+_RECORD_START: Final = f"""
+WITH held AS (
+  UPDATE work_items w SET is_unrepeatable = $4
+  WHERE w.workspace_id = $1 AND w.id = $2 AND w.lease_token = $3 AND {row_allows_sql(WorkVerb.RELEASE)}
+  RETURNING w.attempt
+)
+UPDATE work_attempts a SET may_be_unstarted = false
+FROM held h WHERE a.workspace_id = $1 AND a.item_id = $2 AND a.attempt = h.attempt
+RETURNING true
 """
 
 
@@ -117,7 +125,7 @@ async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID
     """Give up the leases on work items, so that they can be claimed again. No failure is counted.
 
     Returns the ids of the released items. The worker can still complete a released item until it is claimed
-    again.
+    again. The caller must not release an at-most-once item whose handler was called.
     """
     rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
     await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])
@@ -131,25 +139,25 @@ async def record_refusal(conn: Connection, ref: ClaimRef, error: str) -> None:
     await conn.execute(_RECORD_REFUSAL, ref.workspace_id, ref.id, clean_error(error))
 
 
-async def expire_leases(conn: Connection, worker: str) -> int:
+async def expire_leases(conn: Connection, worker: str, workspace_id: UUID | None = None) -> int:
     """Expire a dead worker's leases at once, so that the next claim query makes its work items runnable.
 
     The caller must be sure that the worker and its handler processes have exited. Returns the number of
-    items. Idempotent.
+    items, in `workspace_id` or else in all workspaces. Idempotent.
     """
-    rows = await conn.fetch(_EXPIRE, worker, GRACE)
+    rows = await conn.fetch(_EXPIRE, worker, GRACE, workspace_id)
     if rows:
         await conn.execute(NOTIFY_WORKERS)
     return len(rows)
 
 
-async def record_start(conn: Connection, ref: ClaimRef) -> None:
-    """Record that a worker is about to start a work item that it claimed in advance.
+async def record_start(conn: Connection, ref: ClaimRef, *, is_unrepeatable: bool = False) -> bool:
+    """Record that a worker is about to start a work item. Return False if it has lost the lease.
 
-    An item is marked as failed if several workers in a row crash while running it. This record shows that the
-    item was really running at the time of a crash, and not just waiting for its turn.
+    An item is marked as failed if several workers in a row crash while running it, or just one if it
+    `is_unrepeatable`. This record shows that the item was really running, and not just waiting for its turn.
     """
-    await conn.execute(_RECORD_START, ref.workspace_id, ref.id, ref.token)
+    return bool(await conn.fetchval(_RECORD_START, ref.workspace_id, ref.id, ref.token, is_unrepeatable))
 
 
 def claim_arrays(refs: Sequence[ClaimRef]) -> tuple[list[UUID], list[UUID], list[UUID]]:

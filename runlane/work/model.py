@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
@@ -15,7 +15,7 @@ from runlane.events import scrub_excerpt
 from runlane.work.kinds import AnyKind
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus
-from runlane_sdk.effects import MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_USAGE_COUNTERS
+from runlane_sdk.effects import MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_USAGE_COUNTERS, ReleaseKey
 from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
 
 MAX_ITEMS: Final = MAX_FOLLOW_UPS
@@ -53,7 +53,9 @@ class NewItem:
     delay: timedelta = timedelta(0)
     after: tuple[UUID | int, ...] = ()  # Dependencies: item ids, or indexes in the same batch.
     provenance: Mapping[str, object] = field(default_factory=dict)  # The parent item or API key.
-    release_key: bool = False  # Whether to take `key` from an item that has ended.
+    release_key: ReleaseKey = False  # Whether to take `key` from an item that was claimed, or that has ended.
+    debounce: timedelta | None = None  # Added to `delay`. Replaces an unclaimed item that has `key`.
+    has_default_priority: bool = False  # Another version of the kind may have another default.
     limit_key: str | None = None  # See `get_limit_key`.
 
 
@@ -222,8 +224,29 @@ def new_item(
 ) -> NewItem:
     """Build a work item to enqueue. Its priority and queue are taken from `kind`."""
     text = validate_payload(kind, kind.dump(payload))
+    return build_item(kind, text, key=key, source=source)
+
+
+def build_item(
+    kind: AnyKind,
+    payload: str,
+    *,
+    priority: int | None = None,
+    delay_s: float = 0,
+    debounce_s: float | None = None,
+    **fields: Any,
+) -> NewItem:
+    """Build a work item from its validated JSON payload. `fields` are the other fields of `NewItem`."""
     return NewItem(
-        kind.name, kind.queue, kind.priority, text, key, source, limit_key=get_limit_key(kind, text)
+        kind.name,
+        kind.queue,
+        kind.priority if priority is None else priority,
+        payload,
+        has_default_priority=priority in (None, kind.priority),
+        delay=timedelta(seconds=delay_s),
+        debounce=None if debounce_s is None else timedelta(seconds=debounce_s),
+        limit_key=get_limit_key(kind, payload),
+        **fields,
     )
 
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, case, exists, func, select
+from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
 
 from runlane.db import query
@@ -22,7 +22,7 @@ from runlane.db.tables import (
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
 from runlane.work.model import ItemSelector
-from runlane.work.registry import BUILT_IN
+from runlane.work.registry import BUILT_IN, IS_LIVE
 from runlane.work.states import ENDED, RUNNABLE_WORK, RUNNING_WORK, WorkStatus
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
@@ -67,6 +67,7 @@ class WorkItemRow:
     priority: int
     aged: int
     key: str | None
+    predecessor_id: UUID | None
     source: str | None
     open_deps: int
     run_after: datetime
@@ -170,16 +171,47 @@ _LAST_ERROR: Final = func.coalesce(
 _ATTEMPTS: Final = work_items.c.attempt - work_items.c.earlier_attempts
 _HAS_WORKER: Final = exists().where(
     work_kinds.c.name == work_items.c.kind,
-    work_kinds.c.live_until > func.statement_timestamp(),
+    IS_LIVE,
     (func.cardinality(work_kinds.c.lanes) == 0) | (work_items.c.lane == any_(work_kinds.c.lanes)),
 )
+
+
+def _is_stalled(items: FromClause) -> ColumnElement[bool]:
+    """Build the condition that a running item's worker has missed its lease renewals or its heartbeats."""
+    is_silent = exists().where(work_kinds.c.worker == items.c.worker, ~IS_LIVE).correlate(items)
+    expires_at = items.c.lease_expires_at
+    return expires_at.is_not(None) & ((expires_at < func.statement_timestamp()) | is_silent)
+
+
+IS_STALLED: Final = _is_stalled(work_items)
+_OTHER: Final = work_items.alias("other")
+_SHARES_LIMIT: Final = _OTHER.c.limit_key.is_not_distinct_from(work_items.c.limit_key) & (
+    exists()
+    .where(work_kinds.c.name == _OTHER.c.kind, work_kinds.c.spec["concurrency"].astext.is_not(None))
+    .correlate(_OTHER)
+)
+# Index: work_items_leases. coalesce() keeps the planner from reading all items of the workspace.
+_STALLED_WORKER_AHEAD: Final = (
+    select(func.min(_OTHER.c.worker))
+    .where(_is_stalled(_OTHER), func.coalesce(_OTHER.c.workspace_id == work_items.c.workspace_id, False))
+    .where(_OTHER.c.kind == work_items.c.kind, (_OTHER.c.id == work_items.c.predecessor_id) | _SHARES_LIMIT)
+    .correlate(work_items)
+    .scalar_subquery()
+)
+_RELEASE_HINT: Final = " has stopped responding. If it is dead, run: runlane work release "
 _WARNING: Final = case(
+    (IS_STALLED, "Its worker" + _RELEASE_HINT + work_items.c.worker),
     ((work_items.c.status != WorkStatus.RUNNABLE) | query.any_of(work_items.c.kind, list(BUILT_IN)), None),
-    (~_HAS_WORKER, "No running worker has this task and serves its queue. Start one with --app."),
+    (
+        ~_HAS_WORKER,
+        "No running worker has this task and serves its queue. Start one with --app. If the task was renamed "
+        "or moved, give it this name with @task(name=…).",
+    ),
     (
         ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
         "No running worker can parse this payload; see the last error. Deploy code that can, or cancel it.",
     ),
+    else_="It waits for an item whose worker" + _RELEASE_HINT + _STALLED_WORKER_AHEAD,
 )
 _SELECT: Final = select(
     *query.columns(

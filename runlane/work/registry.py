@@ -3,13 +3,16 @@
 Built-in kinds are defined in Runlane's code. A user's application can define more, and the queue worker that
 loads it stores them in the `work_kinds` table. The API reads that table, so it can accept such items without
 importing the application, even while no worker is running.
+
+During a deploy, a kind has several versions. They are combined so that restarting a worker changes nothing.
 """
 
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from pydantic import BaseModel, Field, ValidationError
 from sqlalchemy import Text, any_, bindparam, func, select
@@ -21,7 +24,7 @@ from runlane.core.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LE
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
-from runlane.work.kinds import BUILT_IN_KINDS, AnyKind
+from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane_sdk.effects import MAX_VALUE_BYTES
 from runlane_sdk.kinds import KindSpec
 
@@ -31,29 +34,64 @@ BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
 BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
 _ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
-CURRENT_FIRST: Final = (
-    func.least(work_kinds.c.live_until, func.statement_timestamp()).desc(),
-    work_kinds.c.registered_at.desc(),
-)
+_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600}
+
+LAST_ALIVE: Final = func.least(work_kinds.c.live_until, func.statement_timestamp())
+IS_LIVE: Final = work_kinds.c.live_until > func.statement_timestamp()
+CURRENT_FIRST: Final = (LAST_ALIVE.desc(), work_kinds.c.registered_at.desc())
 """Sorts a kind's versions: those of live workers, newest first, and then those that stopped last."""
 
 # Built once, because every enqueue request reads the kinds.
-_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text)).order_by(*CURRENT_FIRST)
+_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text).label("spec"), IS_LIVE.label("is_live")).order_by(
+    *CURRENT_FIRST
+)
 _SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("names", type_=ARRAY(Text))))
 
 
+@dataclass(frozen=True, slots=True)
+class _VersionRow:
+    spec: str
+    is_live: bool
+
+
 class RegisteredKind(KindSpec):
-    """The current version of an application's kind. It also accepts the payloads of the other versions."""
+    """A version of an application's kind, or the combination of its `versions`."""
 
     queue: str = Field(validation_alias="lane")  # The database's name for it.
-    other_schemas: tuple[dict[str, Any], ...] = ()
+    versions: tuple[KindSpec, ...] = ()
 
 
 @lru_cache(maxsize=1024)
-def parse_versions(current: str, *others: str) -> RegisteredKind:
-    """Combine the JSON texts of a kind's stored versions."""
-    schemas = tuple(json.loads(text)["payload_schema"] for text in others)
-    return RegisteredKind.model_validate_json(current).model_copy(update={"other_schemas": schemas})
+def parse_version(text: str) -> RegisteredKind:
+    """Parse the JSON text of a stored spec."""
+    return RegisteredKind.model_validate_json(text)
+
+
+@lru_cache(maxsize=1024)
+def _combine(*rows: _VersionRow) -> RegisteredKind:
+    """Return the first version, with the events of all versions and the strictest limits of the live ones."""
+    versions = tuple(map(parse_version, dict.fromkeys(row.spec for row in rows)))
+    live = [parse_version(row.spec) for row in rows if row.is_live] or versions[:1]
+    changes = {
+        "versions": versions,
+        "on": tuple(dict.fromkeys(name for each in versions for name in each.on)),
+        "per": next((each.per for each in versions if each.concurrency or each.rate), None),
+    }
+    return versions[0].model_copy(update=changes | find_strictest_limits(live))
+
+
+def find_strictest_limits(versions: Sequence[KindSpec]) -> dict[str, object]:
+    """Return the `concurrency`, `rate` and `max_attempts` with which the first version obeys the others."""
+
+    def per_second(rate: str) -> tuple[float, int]:
+        count, unit = rate.split("/")
+        return int(count) / _SECONDS[unit], int(count)
+
+    return {
+        "concurrency": min((each.concurrency for each in versions if each.concurrency), default=None),
+        "rate": min((each.rate for each in versions if each.rate), key=per_second, default=None),
+        "max_attempts": 1 if any(map(runs_at_most_once, versions)) else versions[0].max_attempts,
+    }
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
@@ -62,21 +100,54 @@ async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> 
     `names` limits which application-defined kinds are loaded. The built-in kinds are always included.
     """
     if names is None:
-        texts = await query.fetch_values(conn, _ALL_SPECS)
+        rows = await query.fetch_all(conn, _ALL_SPECS, _VersionRow)
     else:
-        texts = await query.fetch_values(conn, _SPECS_BY_NAME, names=list(names))
-    versions: dict[str, list[str]] = {}
-    for text in dict.fromkeys(texts):
-        versions.setdefault(parse_versions(text).name, []).append(text)
-    return {**{name: parse_versions(*each) for name, each in versions.items()}, **BUILT_IN}
+        rows = await query.fetch_all(conn, _SPECS_BY_NAME, _VersionRow, names=list(names))
+    versions: dict[str, list[_VersionRow]] = {}
+    for row in dict.fromkeys(rows):
+        versions.setdefault(parse_version(row.spec).name, []).append(row)
+    return {**{name: _combine(*each) for name, each in versions.items()}, **BUILT_IN}
 
 
-def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
-    """Return the kind of work item with this name, or raise `Invalid` with the code `kind.unknown`."""
-    if kind := kinds.get(name):
-        return kind
-    detail = f"Unknown work kind {name!r:.80}. See `runlane work kinds`, or load its module with --app."
-    raise Invalid(detail, code="kind.unknown")
+def require_kind(
+    kinds: Mapping[str, AnyKind], name: str, function: str = "", application: str = ""
+) -> AnyKind:
+    """Return the kind of work item with this name.
+
+    `function` (`[project:]import.path`) and `application` say what the caller expects to run, if it knows.
+
+    Raises:
+        Invalid: `kind.unknown`, or `kind.mismatch` if each version of the kind is something else.
+    """
+    if not (kind := kinds.get(name)):
+        detail = (
+            f"Unknown work kind {name!r:.80}. See `runlane work kinds` for full names, or load its module "
+            "with --app."
+        )
+        raise Invalid(detail, code="kind.unknown")
+    versions = kind.versions if isinstance(kind, RegisteredKind) else (kind,)
+    if not any(_is_same_function(each, function) for each in versions):
+        raise Invalid(
+            f"The workers run {kind.function} under the name {name}, but the caller is {function}. Give one "
+            "of them another name with @task(name=…). If the function has moved, deploy the same code to "
+            "both, or enqueue by name with Client().enqueue().",
+            code="kind.mismatch",
+        )
+    if application and isinstance(kind, KindSpec) and application != kind.application:
+        raise Invalid(
+            f"Task {name} belongs to the application {kind.application!r}, not {application!r}. Give it "
+            "another name with @task(name=…), or correct RUNLANE_WORK_APP_NAME.",
+            code="kind.mismatch",
+        )
+    return kind
+
+
+def _is_same_function(kind: AnyKind, function: str) -> bool:
+    if not (kind.function and function):
+        return True
+    (own_project, _, own_path), (project, _, path) = kind.function.rpartition(":"), function.rpartition(":")
+    # A function that has moved can keep its former path as its name.
+    return path in (own_path, kind.name) and (project == own_project or not (project and own_project))
 
 
 def validate_payload(kind: AnyKind, payload: object) -> str:
@@ -96,8 +167,8 @@ def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
     if isinstance(kind, KindSpec):
         from runlane.work.payload_schemas import compile_schema  # jsonschema is slow to import.
 
-        others = kind.other_schemas if isinstance(kind, RegisteredKind) else ()
-        find_errors, *alternatives = map(compile_schema, (kind.payload_schema, *others))
+        others = kind.versions[1:] if isinstance(kind, RegisteredKind) else ()
+        find_errors, *alternatives = (compile_schema(each.payload_schema) for each in (kind, *others))
     else:
         find_errors, alternatives = partial(_model_errors, kind.payload), []
 

@@ -66,6 +66,13 @@ MAX_LOSSES: Final = 3
 QUARANTINED: Final = "quarantined"
 """Failure reason of an item that appears to crash its workers."""
 
+INTERRUPTED: Final = "interrupted"
+"""Failure reason of an item that may run at most once, and whose worker stopped or died while it ran."""
+INTERRUPTED_ERROR: Final = (
+    "work.interrupted: The worker stopped or died during the only attempt (max_attempts=1). "
+    "Check what the task has done before you retry it."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class AgingPolicy:
@@ -93,6 +100,11 @@ def row_allows_sql(verb: WorkVerb) -> str:
     # coalesce() keeps PostgreSQL from choosing a status index, which could scan the whole backlog.
     return f"coalesce({allows_sql(verb, 'w')}, false)"
 
+
+HAS_NO_PREDECESSOR: Final = """(w.predecessor_id IS NULL OR coalesce((
+  SELECT p.ended_at IS NOT NULL FROM work_items p
+  WHERE p.workspace_id = w.workspace_id AND p.id = w.predecessor_id), true))"""
+"""SQL condition: item `w` did not take its key from an item that is still unfinished."""
 
 RUNNABLE_WORK: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
 RUNNING_WORK: Final = "w.lease_expires_at IS NOT NULL"

@@ -1,52 +1,71 @@
-"""Enqueuing of the tasks that run on a schedule (`cron=`) or for events (`on=`)."""
+# SQL interpolates only constants; values are bound parameters.
+"""Enqueuing of the tasks that run on a schedule (`cron=`) or for events (`on=`).
 
+While several versions of a task are deployed, each one's schedule and events apply, and a time or an event
+that they share creates one item. A missed time is caught up, so a schedule ends with its version's last
+worker. A missed event would be lost, so a subscription lasts until its version is removed.
+"""
+
+import re
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID
 
 import structlog
-from sqlalchemy import Text, func, select
+from sqlalchemy import Text, select
 
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
-from runlane.db.tables import work_items, work_kinds, workspaces
-from runlane.events import BusEvent
+from runlane.db.tables import work_items, workspaces
+from runlane.events import EVENT_CATALOG, BusEvent, Envelope
 from runlane.events.catalog import LEAVES
 from runlane.events.policy import starts_tasks
 from runlane.registry.automation.schedule_spec import Overlap, parse_timing, validate_spec
+from runlane.work.applications import REPLACES
 from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
-from runlane.work.model import MAX_ITEMS, NewItem, get_limit_key
-from runlane.work.registry import CURRENT_FIRST, parse_versions
-from runlane_sdk.kinds import KindSpec
+from runlane.work.model import MAX_ITEMS, build_item
+from runlane.work.registry import load_kinds, parse_version
+from runlane_sdk.effects import EVENT_NAME
+from runlane_sdk.kinds import EMITTED_PREFIX, KindSpec
 
 log = structlog.get_logger(__name__)
 
 _LOOK_BACK: Final = (timedelta(minutes=1), timedelta(hours=1), timedelta(days=1), timedelta(days=366))
 """Growing periods in which to search for a schedule's latest time."""
 
-_K: Final = work_kinds.c
-_LAST_ALIVE: Final = func.least(_K.live_until, func.statement_timestamp())
-_VERSIONS: Final = select(
-    _K.spec,
-    _K.triggered_since,
-    func.row_number().over(partition_by=_K.name, order_by=CURRENT_FIRST).label("version_rank"),
-    # Above 1 if the same modules have been loaded since then without this task.
-    func.rank().over(partition_by=_K.origin, order_by=_LAST_ALIVE.desc()).label("origin_rank"),
-).subquery()
-_TRIGGERS: Final = select(
-    _VERSIONS.c.spec.cast(Text).label("spec"), _VERSIONS.c.triggered_since.label("since")
-).where(_VERSIONS.c.version_rank == 1, _VERSIONS.c.origin_rank == 1, _VERSIONS.c.triggered_since.is_not(None))
+_EMITTED: Final = EVENT_CATALOG.work_item.emitted.name
+
+# One row per version, in the order of `runlane.work.registry.CURRENT_FIRST`.
+_TRIGGERS: Final = """
+SELECT k.spec::text, min(k.triggered_since) AS since FROM work_kinds k WHERE {condition} GROUP BY k.spec
+ORDER BY max(least(k.live_until, statement_timestamp())) DESC, max(k.registered_at) DESC
+"""
+_SUBSCRIPTIONS: Final = _TRIGGERS.format(condition="k.spec -> 'on' <> '[]'")
+_SCHEDULES: Final = _TRIGGERS.format(
+    condition=f"""k.spec ->> 'cron' IS NOT NULL AND NOT EXISTS (
+      SELECT FROM work_kinds own
+      WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {REPLACES})"""
+)
 
 
 @dataclass(frozen=True, slots=True)
 class _TriggerRow:
     spec: str
     since: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class TaskEvent:
+    """An event as tasks receive it. `names` are the values of `on` that select it."""
+
+    envelope: Envelope
+    time: datetime
+    names: tuple[str, ...]
 
 
 def validate_trigger(kind: AnyKind) -> None:
@@ -56,8 +75,12 @@ def validate_trigger(kind: AnyKind) -> None:
             raise Invalid(f"Task {kind.name} has cron={kind.cron!r}. {error}", code="kind.application")
     known = sorted(filter(starts_tasks, LEAVES))
     for name in set(kind.on).difference(known):
-        detail = f"Task {kind.name} has on={name!r}. Use one of: {', '.join(known)}."
-        raise Invalid(detail, code="kind.application")
+        if not (name.startswith(EMITTED_PREFIX) and re.fullmatch(EVENT_NAME, name[len(EMITTED_PREFIX) :])):
+            raise Invalid(
+                f"Task {kind.name} has on={name!r}. For the events that a task emits as NAME, use "
+                f"'{EMITTED_PREFIX}NAME'. Otherwise use one of: {', '.join(known)}.",
+                code="kind.application",
+            )
 
 
 async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
@@ -65,63 +88,85 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
 
     Idempotent. A task is left for a later call while its previous scheduled item is unfinished.
     """
-    count, item = 0, work_items.c
-    for trigger in await query.fetch_all(conn, _TRIGGERS, _TriggerRow):
-        kind = parse_versions(trigger.spec)
-        if not kind.cron or not (due_at := _find_latest_time(kind, trigger.since, now)):
+    due: dict[tuple[str, UUID], datetime] = {}
+    for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
+        version = parse_version(trigger.spec)
+        if due_at := _find_latest_time(version, trigger.since, now):
+            for workspace_id in await _find_workspaces(conn, version, version.workspace):
+                due[version.name, workspace_id] = max(due_at, due.get((version.name, workspace_id), due_at))
+    count, item, kinds = 0, work_items.c, await load_kinds(conn, {name for name, _ in due})
+    for (name, workspace_id), due_at in due.items():
+        if name not in kinds:  # It has just been removed.
             continue
-        source = f"cron/{kind.name}"
-        new = replace(_build_item(kind, {}, source), key=f"{source}/{due_at:%Y-%m-%dT%H:%MZ}")
-        for workspace_id in await _find_workspaces(conn, kind, kind.workspace):
-            unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
-            previous = unfinished.where(item.source == source).order_by(item.id.desc()).limit(1)
-            is_enqueued = unfinished.where(item.key == new.key).exists()
-            if not await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
-                count += (await enqueue(conn, workspace_id, [new]))[0].is_new
+        source = f"cron/{name}"
+        new = build_item(kinds[name], "{}", source=source, key=f"{source}/{due_at:%Y-%m-%dT%H:%MZ}")
+        unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
+        previous = unfinished.where(item.source == source).order_by(item.id.desc()).limit(1)
+        is_enqueued = unfinished.where(item.key == new.key).exists()
+        if not await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
+            count += (await enqueue(conn, workspace_id, [new]))[0].is_new
     return count
 
 
-async def match_events(conn: Connection, events: Sequence[BusEvent]) -> list[tuple[BusEvent, KindSpec]]:
-    """Pair events with the tasks that were subscribed to them when they occurred."""
-    rows = await query.fetch_all(conn, _TRIGGERS, _TriggerRow)
-    triggers = [(parse_versions(row.spec), row.since) for row in rows]
+def from_bus(events: Sequence[BusEvent]) -> list[TaskEvent]:
+    """Select the events that reach tasks through the bus. Emitted ones do not, because it redacts them."""
+    return [
+        TaskEvent(each.envelope, each.time, (each.envelope.type,))
+        for each in events
+        if each.envelope.type != _EMITTED
+    ]
+
+
+def from_handler(envelope: Envelope, time: datetime, original: Mapping[str, object]) -> TaskEvent:
+    """Restore the `original` payload, from before redaction, of a `work_item.emitted` event."""
+    names = (_EMITTED, f"{EMITTED_PREFIX}{original['name']}")
+    return TaskEvent(envelope._replace(data=dict(original)), time, names)
+
+
+async def match_events(conn: Connection, events: Sequence[TaskEvent]) -> list[tuple[TaskEvent, KindSpec]]:
+    """Pair events with one version of each task that was subscribed to them when they occurred."""
+    rows = await query.fetch_all(conn, _SUBSCRIPTIONS, _TriggerRow)
+    triggers = [(parse_version(row.spec), row.since) for row in rows]
     # Otherwise a failing task that handles failures would start itself forever.
     loops = [("work_item.failed", kind.name) for kind, _ in triggers if "work_item.failed" in kind.on]
-    matches: list[tuple[BusEvent, KindSpec]] = []
+    matches: dict[tuple[UUID, str], tuple[TaskEvent, KindSpec]] = {}
     for kind, since in triggers:
-        if found := [event for event in events if event.envelope.type in kind.on and event.time >= since]:
+        if found := [event for event in events if event.time >= since and is_subscribed(kind, event.names)]:
             allowed = set(await _find_workspaces(conn, kind, kind.workspace or "*"))
-            matches += [
-                (event, kind)
-                for event in found
-                if event.envelope.workspace_id in allowed
-                and (event.envelope.type, event.envelope.data.get("kind")) not in loops
-            ]
-    return matches
+            for event in found:
+                envelope = event.envelope
+                if (
+                    envelope.workspace_id in allowed
+                    and (envelope.type, envelope.data.get("kind")) not in loops
+                ):
+                    matches.setdefault((envelope.id, kind.name), (event, kind))
+    return list(matches.values())
 
 
-async def enqueue_for_events(conn: Connection, events: Sequence[BusEvent]) -> None:
+def is_subscribed(kind: AnyKind, names: Sequence[object]) -> bool:
+    return any(name in kind.on for name in names)
+
+
+async def enqueue_for_events(conn: Connection, events: Sequence[TaskEvent]) -> None:
     """Enqueue an item per event and subscribed task. The caller's transaction must deduplicate the events."""
+    if not (matches := await match_events(conn, events)):
+        return
+    kinds = await load_kinds(conn, {version.name for _, version in matches})
     by_workspace = defaultdict(list)
-    for event, kind in await match_events(conn, events):
+    for event, version in matches:
         envelope = event.envelope
         common = {
             "event_id": str(envelope.id),
             "event_type": envelope.type,
             "occurred_at": event.time.isoformat(),
         }
-        payload = {kind.payload_schema["required"][0]: envelope.data | common}
-        by_workspace[envelope.workspace_id].append(_build_item(kind, payload, f"event/{envelope.id}"))
+        payload = {version.payload_schema["required"][0]: envelope.data | common}
+        kind, source = kinds.get(version.name, version), f"event/{envelope.id}"
+        item = build_item(kind, encode_json(payload), source=source, provenance={"on": list(event.names)})
+        by_workspace[envelope.workspace_id].append(item)
     for workspace_id, items in by_workspace.items():
         for start in range(0, len(items), MAX_ITEMS):
             await enqueue(conn, workspace_id, items[start : start + MAX_ITEMS])
-
-
-def _build_item(kind: KindSpec, payload: object, source: str) -> NewItem:
-    text = encode_json(payload)
-    return NewItem(
-        kind.name, kind.queue, kind.priority, text, source=source, limit_key=get_limit_key(kind, text)
-    )
 
 
 def _schedule(kind: AnyKind) -> dict[str, object]:

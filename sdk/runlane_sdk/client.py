@@ -15,7 +15,7 @@ from uuid import UUID
 
 from pydantic import ValidationError
 
-from runlane_sdk.effects import Codec, FollowUp, Function, to_json
+from runlane_sdk.effects import Codec, FollowUp, Function, ReleaseKey, to_json
 from runlane_sdk.errors import (
     ApiError,
     Error,
@@ -52,7 +52,8 @@ _UNSUCCESSFUL: Final = ("failed", "cancelled")
 MAX_WAIT_FOR_START_S: Final = 60
 """Tasks that wait for items could otherwise keep all the slots that those items need."""
 
-ENQUEUE: Final = Function("work.enqueue", list[FollowUpSpec], list[UUID])
+ENQUEUE: Final = Function("work.enqueue", list[FollowUpSpec], list[tuple[UUID, bool]])
+"""Returns the id and `is_new` of each item."""
 CANCEL: Final = Function("work.cancel", UUID, bool)
 GET_ITEM: Final = Function("work.get_item", UUID, WorkItem)
 
@@ -67,7 +68,8 @@ class EnqueueOptions(TypedDict, total=False):
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
     """Items that must be done first. Only follow-ups can depend on follow-ups."""
     key: str
-    release_key: bool
+    release_key: ReleaseKey
+    debounce: timedelta
     source: str
     priority: int
     delay: timedelta
@@ -79,9 +81,9 @@ class Queue(Protocol):
     `Client` implements it, as does the in-process queue for tests.
     """
 
-    def enqueue_many(
+    def enqueue_items(
         self, kind: WorkHandler[Any], payloads: Sequence[object], **options: Unpack[EnqueueOptions]
-    ) -> list[UUID]: ...
+    ) -> "list[ItemHandle[Any]]": ...
 
     def get_status(self, item_id: UUID) -> str: ...
 
@@ -99,6 +101,8 @@ class ItemHandle(Generic[T]):
     id: UUID
     _queue: Queue = field(repr=False, compare=False)
     _codec: Codec[T] | None = field(default=None, repr=False, compare=False)
+    is_new: bool = field(default=False, compare=False)
+    """Whether the call that returned this handle created the item. False if its `key` was in use."""
 
     def result(self, timeout: float | None = None) -> T:
         """Wait up to `timeout` seconds for the item, and return its result as the task's return type.
@@ -179,13 +183,18 @@ class Client(RestClient):
         """
         if isinstance(payload, Payload) and isinstance(kind, WorkHandler):
             payload = kind.kind.dump(payload)
-        return ItemHandle(self.enqueue_many(kind, [payload or {}], **options)[0], self)
+        return self.enqueue_items(kind, [payload or {}], **options)[0]
 
     def enqueue_many(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[UUID]:
         """Enqueue an item for each JSON payload, in as few requests as possible, and return the ids."""
-        kind = kind.kind.name if isinstance(kind, WorkHandler) else kind
+        return [each.id for each in self.enqueue_items(kind, payloads, **options)]
+
+    def enqueue_items(
+        self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+    ) -> list[ItemHandle[Any]]:
+        """Like `enqueue_many`, but return handles."""
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         if any(isinstance(each, FollowUp) for each in after):
             raise InvalidInput(
@@ -194,18 +203,21 @@ class Client(RestClient):
                 "items."
             )
         delay_s = options.pop("delay", timedelta(0)).total_seconds()
-        item = {"kind": kind, "after": after, "delay_s": delay_s, **options}
+        debounce = options.pop("debounce", None)
+        item = {**_identify_kind(kind), "after": after, "delay_s": delay_s, **options}
+        if debounce is not None:
+            item["debounce_s"] = debounce.total_seconds()
         shared = to_json(item, "payload")
-        ids: list[UUID] = []
+        handles: list[ItemHandle[Any]] = []
         for texts in _split_requests(payloads, len(shared)):
             if self._uses_worker:
                 new = call_worker(ENQUEUE, [_build_spec(item, text) for text in texts])
             else:
                 items = [json.loads(shared) | {"payload": json.loads(text)} for text in texts]
                 response: Any = self.post("/v1/work-items", {"items": items}, idempotent=True)
-                new = [UUID(each["id"]) for each in response["items"]]
-            ids += new
-        return ids
+                new = [(UUID(each["id"]), each["is_new"]) for each in response["items"]]
+            handles += [ItemHandle(item_id, self, is_new=is_new) for item_id, is_new in new]
+        return handles
 
     def get_item(self, item_id: UUID | str) -> WorkItem:
         if self._uses_worker:
@@ -348,6 +360,16 @@ class Client(RestClient):
             problem = "exists in several networks. Pass its id" if ids else "not found. Create it first"
             raise InvalidInput(f"Target {target!r} {problem}.")
         return ids[0]
+
+
+def _identify_kind(kind: WorkHandler[Any] | str) -> dict[str, str]:
+    """Return the fields by which the server checks that its workers have the same function as the caller."""
+    if isinstance(kind, str):
+        return {"kind": kind}
+    fields = {"kind": kind.kind.name, "function": kind.kind.function}
+    if HANDLER_MARKER_ENV not in os.environ and (application := os.environ.get("RUNLANE_WORK_APP_NAME")):
+        fields["application"] = application
+    return fields
 
 
 def _build_spec(item: Mapping[str, object], payload: str) -> FollowUpSpec:

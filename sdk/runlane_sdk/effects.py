@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
 from types import GenericAlias, MappingProxyType
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, TypeAlias, TypeVar
 from uuid import UUID
 
 from pydantic import ConfigDict, TypeAdapter
@@ -15,10 +15,11 @@ from pydantic_core import to_jsonable_python
 
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import PRIORITIES, Payload, WorkKind
-from runlane_sdk.round_trip import require_unmasked
+from runlane_sdk.round_trip import as_stored, require_unchanged, require_unmasked
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
+ReleaseKey: TypeAlias = bool | Literal["end"]
 
 MAX_DEPENDENCIES: Final = 10_000
 MAX_FOLLOW_UPS: Final = MAX_DEPENDENCIES + 1_000  # Leaves space for the items that collect the results.
@@ -133,8 +134,13 @@ class FollowUpOptions:
     """A label for the item's subject, by which items can be listed."""
     key: str | None = None
     """Idempotency key. Enqueuing the same key and body again in the workspace returns the existing item."""
-    release_key: bool = False
-    """Whether an item that has ended gives up `key`, so that only unfinished items count as duplicates."""
+    release_key: ReleaseKey = False
+    """When an earlier item gives up `key`: once it has been claimed (True), once it has ended, or never.
+
+    With True, every call is followed by a run, and a new item waits until the earlier one has ended.
+    """
+    debounce: timedelta | None = None
+    """Like `release_key=True`, but each call replaces the waiting item's payload and restarts this delay."""
     priority: int | None = None
     """Defaults to the kind's priority."""
     delay: timedelta = timedelta(0)
@@ -243,7 +249,7 @@ class AttemptEffects:
     def emit(self, name: str, data: Mapping[str, object]) -> None:
         """Buffer an event, which is published only if the handler succeeds.
 
-        Raises `InvalidInput` (`work.event`) if the event is invalid or exceeds a limit.
+        Raises `InvalidInput` (`work.event`) if the event is invalid, exceeds a limit or would arrive changed.
         """
         if not re.fullmatch(EVENT_NAME, name):
             raise InvalidInput(
@@ -255,7 +261,9 @@ class AttemptEffects:
             raise InvalidInput(
                 f"A task can emit at most {MAX_EVENTS} events in one attempt.", code="work.event"
             )
-        self.events.append((name, to_json(dict(data), "event", MAX_EVENT_BYTES)))
+        text = to_json(dict(data), "event", MAX_EVENT_BYTES)
+        require_unchanged(data, json.loads(as_stored(text)), "event")
+        self.events.append((name, text))
 
     def _follow_up_errors(
         self, size: int, after: Sequence[FollowUp | UUID], options: FollowUpOptions
@@ -294,6 +302,9 @@ def _option_errors(options: FollowUpOptions) -> dict[str, str]:
             errors[name] = f"The {name} must have 1 to {MAX_KEY_LENGTH} printable characters."
     if options.priority is not None and options.priority not in PRIORITIES:
         errors["priority"] = f"The priority must be from {PRIORITIES[0]} to {PRIORITIES[-1]}."
-    if not timedelta(0) <= options.delay <= MAX_START_DELAY:
-        errors["delay"] = f"The delay must be from 0 to {MAX_START_DELAY.days} days, not {options.delay}."
+    for name, delay in (("delay", options.delay), ("debounce", options.debounce)):
+        if delay is not None and not timedelta(0) <= delay <= MAX_START_DELAY:
+            errors[name] = f"The {name} must be from 0 to {MAX_START_DELAY.days} days, not {delay}."
+    if options.release_key not in (False, True, "end"):
+        errors["release_key"] = f"Use True, False or 'end', not {options.release_key!r:.80}."
     return errors

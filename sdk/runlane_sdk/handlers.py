@@ -89,7 +89,7 @@ class HandlerContext(Generic[PayloadT_co]):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the handler should stop: its item was cancelled, timed out or went to another worker."""
+        """Whether to stop: the worker is shutting down, or the item was cancelled, timed out or lost."""
         return self._link.is_stopped
 
     def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
@@ -129,7 +129,11 @@ class HandlerContext(Generic[PayloadT_co]):
             self._effects.commit(writer, args)
 
     def emit(self, name: str, data: Mapping[str, object] | None = None) -> None:
-        """Publish a `work_item.emitted` event with a name such as `invoice.sent` and JSON data."""
+        """Publish a `work_item.emitted` event with a name such as `invoice.sent` and JSON data.
+
+        Tasks with `on="emitted:invoice.sent"` receive the data as it is, and all other readers without its
+        credentials. A value that JSON would change, such as a `datetime`, raises `InvalidInput`.
+        """
         with self._lock:
             self._effects.emit(name, data or {})
 
@@ -209,7 +213,6 @@ class WorkHandler(Generic[PayloadT]):
     def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
         self.kind = kind
         self.run = run
-        self.__module__ = getattr(run, "__module__", "")
         self.declared[kind] = self
 
     def encode_result(self, value: object) -> str:

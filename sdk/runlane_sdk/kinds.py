@@ -17,12 +17,16 @@ from runlane_sdk.round_trip import as_stored, require_unchanged
 
 DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
+TASK_LEASE: Final = timedelta(seconds=30)  # Short, because a live worker renews it anyway.
+EMITTED_PREFIX: Final = "emitted:"  # In `on`, selects the events that tasks emit under one name.
 
 # Values that kinds and operators may choose
 PRIORITIES: Final = range(-1_000, 1_001)
 ATTEMPTS: Final = range(1, 21)
 TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
-KIND_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
+MAX_NAME_LENGTH: Final = 200
+MAX_FUNCTION_LENGTH: Final = 1_000
+KIND_NAME: Final = rf"^[A-Za-z_][A-Za-z0-9_.]{{0,{MAX_NAME_LENGTH - 1}}}$"
 QUEUE_NAME: Final = r"^[a-z][a-z0-9_-]{0,63}$"
 
 
@@ -72,6 +76,7 @@ class _KindSettings(Payload):
     time_zone: str
     on: tuple[str, ...]
     workspace: str | None
+    function: str = Field(max_length=MAX_FUNCTION_LENGTH)
 
 
 class KindSpec(_KindSettings):
@@ -112,7 +117,10 @@ class WorkKind(Generic[PayloadT_co]):
     timeout: timedelta | None = None
     """Time limit of one attempt. None uses the operator's setting."""
     max_attempts: int | None = None
-    """Number of transient failures after which the item fails. None uses the operator's setting."""
+    """Number of transient failures after which the item fails. None uses the operator's setting.
+
+    With 1, an item runs at most once: it also fails if its worker stops or dies during the attempt.
+    """
     backoff: timedelta | None = None
     """Delay before the first retry. None means 10 s."""
     concurrency: int | None = None
@@ -125,9 +133,11 @@ class WorkKind(Generic[PayloadT_co]):
     """A cron expression, in `time_zone`. An item is enqueued at each of its times."""
     time_zone: str = "UTC"
     on: tuple[str, ...] = ()
-    """Event types. An item is enqueued for each event, which goes in the payload's only required field."""
+    """Event types, or `emitted:NAME`. Each event is enqueued in the payload's only required field."""
     workspace: str | None = None
     """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
+    function: str = ""
+    """The function behind a `@task`; see `runlane_sdk.identity.identify`."""
 
     def __post_init__(self) -> None:
         try:

@@ -40,12 +40,13 @@ from runlane_sdk.effects import (
     MAX_WRITES,
     AttemptEffects,
     FollowUp,
+    ReleaseKey,
 )
 from runlane_sdk.errors import PermanentError, TransientError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
-from runlane_sdk.kinds import PRIORITIES, KindSpec, Payload
+from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, KindSpec, Payload
 
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
@@ -113,6 +114,7 @@ JsonText = Annotated[str, Field(max_length=MAX_VALUE_BYTES)]
 TracebackLine = Annotated[str, Field(max_length=MAX_LINE_LENGTH)]
 Ordinal = Annotated[int, Field(ge=0, lt=MAX_FOLLOW_UPS)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
+Delay = Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
 Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
@@ -186,12 +188,14 @@ class FollowUpSpec(Payload):
     """
 
     kind: str
+    function: Annotated[str, Field(max_length=MAX_FUNCTION_LENGTH)] = ""
     priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])] | None  # None for the kind's.
     payload: JsonText
     key: Text | None
-    release_key: bool = False
+    release_key: ReleaseKey = False
+    debounce_s: Delay | None = None
     source: Text | None
-    delay_s: Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
+    delay_s: Delay
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
 
 
@@ -284,10 +288,12 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
     kind, options = follow_up.kind, follow_up.options
     return FollowUpSpec(
         kind=kind.name,
+        function=kind.function,
         priority=kind.priority if options.priority is None else options.priority,
         payload=follow_up.payload,
         key=options.key,
         release_key=options.release_key,
+        debounce_s=None if options.debounce is None else options.debounce.total_seconds(),
         source=options.source,
         delay_s=options.delay.total_seconds(),
         after=tuple(dep.index if isinstance(dep, FollowUp) else dep for dep in follow_up.after),

@@ -1,4 +1,7 @@
-"""Checks that a payload or result reaches its reader unchanged. Errors name types and paths, never values."""
+"""Checks that a payload, result or event reaches its reader unchanged.
+
+Errors name types and paths, never values.
+"""
 
 import json
 from collections import OrderedDict, deque
@@ -37,7 +40,7 @@ def _key_order(key: str) -> tuple[int, str]:
     return len(key.encode(errors="replace")), key
 
 
-def require_unchanged(sent: object, received: object, subject: Literal["payload", "result"]) -> None:
+def require_unchanged(sent: object, received: object, subject: Literal["payload", "result", "event"]) -> None:
     """Raise `InvalidInput` (`work.<subject>`) unless a value equals the one that was parsed from its JSON.
 
     A result's tuples may become lists, so that `return a, b` does not fail a task that has done its work.

@@ -5,6 +5,7 @@ import inspect
 import json
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from copy import copy
+from dataclasses import replace
 from datetime import timedelta
 from functools import cache, update_wrapper
 from types import GenericAlias
@@ -28,7 +29,8 @@ from runlane_sdk.client import Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
-from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
+from runlane_sdk.identity import get_import_path, identify
+from runlane_sdk.kinds import TASK_LEASE, OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
 
 P = ParamSpec("P")
@@ -42,7 +44,7 @@ _default_client: Final = cache(Client)
 
 
 class KindOptions(TypedDict, total=False):
-    """The options of the `@task` decorator; see `WorkKind`. `name` defaults to the function's name."""
+    """The options of the `@task` decorator; see `WorkKind`. `name` defaults to `module.function`."""
 
     name: str
     queue: str
@@ -79,7 +81,9 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         self._result = Codec[Any](hints.get("return", Any))
         self._client: Client | None = None
         self._options: EnqueueOptions = {}
-        settings: dict[str, Any] = {"name": function.__name__, **options}
+        settings: dict[str, Any] = {"lease": TASK_LEASE, "function": identify(function), **options}
+        if "name" not in options:
+            settings["name"] = _default_name(function)
         settings["on"] = _as_tuple(options.get("on", ()))
         self.retry_on = _as_tuple(settings.pop("retry_on", Exception if "max_attempts" in options else ()))
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in self.retry_on):
@@ -112,7 +116,8 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
         Raises:
             InvalidInput: An argument does not match its annotation or would arrive changed (`work.payload`).
-            ApiError: The API is unreachable, or no worker has ever loaded this task (`kind.unknown`).
+            ApiError: The API is unreachable, no worker has ever loaded this task (`kind.unknown`), or the
+                workers have another function under its name (`kind.mismatch`).
         """
         return self.prepare(*args, **kwargs)()
 
@@ -129,12 +134,16 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Callable[[], ItemHandle[Any]]:
         """Validate and copy the arguments now, and return a function that enqueues them, for `on_commit`."""
         payload = self.kind.dump(self._payload(args, kwargs))
-        return lambda: self.item(self._queue.enqueue_many(self, [payload], **self._options)[0])
+        return lambda: self._enqueue([payload])[0]
 
     def map(self, *iterables: Iterable[object]) -> list[ItemHandle[Any]]:
         """Enqueue the calls that the built-in `map` would make, up to 1,000 per request."""
-        payloads = [self.kind.dump(self._payload(args, {})) for args in zip(*iterables, strict=True)]
-        return [self.item(each) for each in self._queue.enqueue_many(self, payloads, **self._options)]
+        calls = zip(*iterables, strict=True)
+        return self._enqueue([self.kind.dump(self._payload(args, {})) for args in calls])
+
+    def _enqueue(self, payloads: Sequence[object]) -> list[ItemHandle[Any]]:
+        handles = self._queue.enqueue_items(self, payloads, **self._options)
+        return [replace(each, _codec=self._result) for each in handles]
 
     def item(self, item_id: UUID | str) -> ItemHandle[Any]:
         """Return the handle of an item of this task that was enqueued earlier."""
@@ -191,6 +200,17 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
             is_extra = name == self._var_keyword
             call.arguments[name] = payload.model_extra if is_extra else getattr(payload, f"arg_{name}")
         return self._function(*call.args, **call.kwargs)
+
+
+def _default_name(function: Callable[..., Any]) -> str:
+    path = get_import_path(function)
+    if "<" in path or inspect.ismethod(function):
+        raise InvalidInput(
+            f"Task {path} is a nested function, lambda or bound method, so other tasks could have the same "
+            "import path. Give it a unique name with @task(name=…).",
+            code="kind.contract",
+        )
+    return path
 
 
 def _as_tuple(value: object) -> tuple[Any, ...]:

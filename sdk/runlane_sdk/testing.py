@@ -84,11 +84,11 @@ class InlineQueue:
     def enqueue(
         self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
     ) -> ItemHandle[Any]:
-        return ItemHandle(self.enqueue_many(kind, [kind.kind.dump(payload)], **options)[0], self)
+        return self.enqueue_items(kind, [kind.kind.dump(payload)], **options)[0]
 
-    def enqueue_many(
+    def enqueue_items(
         self, kind: WorkHandler[Any], payloads: Sequence[object], **options: Unpack[EnqueueOptions]
-    ) -> list[UUID]:
+    ) -> list[ItemHandle[Any]]:
         return [self._attempt(kind, to_json(payload, "payload"), options) for payload in payloads]
 
     def run_follow_ups(self) -> None:
@@ -98,13 +98,13 @@ class InlineQueue:
             for each in self._follow_ups.popleft():
                 options: Any = {name: value for name, value in asdict(each.options).items() if value}
                 options["after"] = [dep if isinstance(dep, UUID) else ids[dep.index] for dep in each.after]
-                ids.append(self._attempt(WorkHandler.declared[each.kind], each.payload, options))
+                ids.append(self._attempt(WorkHandler.declared[each.kind], each.payload, options).id)
 
-    def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> UUID:
-        if "key" in options and not options.get("release_key"):
+    def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> ItemHandle[Any]:
+        if "key" in options and not options.get("release_key") and "debounce" not in options:
             for earlier in self.attempts:
                 if earlier.options.get("key") == options["key"]:
-                    return earlier.id
+                    return ItemHandle(earlier.id, self)
 
         def get_results(offset: str) -> str:
             after: Sequence[Any] = options.get("after", ())[int(offset) :]
@@ -131,7 +131,7 @@ class InlineQueue:
         )
         self._by_id[item.id] = self.attempts[-1]
         self._follow_ups.append(effects.follow_ups)
-        return item.id
+        return ItemHandle(item.id, self, is_new=True)
 
     def _run(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> str:
         with use_context(context), attempt_hooks(self._wait):

@@ -255,8 +255,8 @@ def _scan_intranet(site: Installation) -> None:
 
 
 def _run_task(site: Installation) -> object:
-    site.cli("work", "enqueue", "inflect", "--payload", '{"word": "mouse"}')
-    path = f"work-items/{max(str(row['id']) for row in site.items('work-items?kind=inflect'))}"
+    site.cli("work", "enqueue", "words.inflect", "--payload", '{"word": "mouse"}')
+    path = f"work-items/{max(str(row['id']) for row in site.items('work-items?kind=words.inflect'))}"
     wait_until(lambda: json.loads(site.request(path))["status"] == "done")
     return json.loads(site.request(path))["result"]
 

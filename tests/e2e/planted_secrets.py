@@ -89,7 +89,8 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
         run = await send("POST", "/runs", definition=definition, targets=[target["id"]])
         run_id = UUID(run["run_id"])
         await until(knows_tasks, RUN_LIMIT_S)
-        await send("POST", "/work-items", items=[{"kind": "run_command"}, {"kind": "announce"}])
+        tasks = careless_tasks.run_command, careless_tasks.announce
+        await send("POST", "/work-items", items=[{"kind": each.kind.name} for each in tasks])
         assert await installation.wait_closed(run_id) == "completed"
     await installation.wait_workflow_ended(run_id)
 

@@ -64,7 +64,7 @@ threading.Thread(target=server.serve_forever, daemon=True).start()
 os.environ.update(SENTRY_DSN=f"http://key@127.0.0.1:{server.server_port}/1", RUNLANE_WORK_SLOTS="1")
 worker = subprocess.Popen([sys.argv[1], "worker", "queue", "--app", "probes"])
 try:
-    while "crash" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
+    while "probes.crash" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
         assert worker.poll() is None
         time.sleep(0.2)
     pids = set()
@@ -76,7 +76,8 @@ try:
         with contextlib.suppress(WorkFailed):
             crash.enqueue(f"own{number}").result(120)
         tags = events.get(timeout=60)["tags"]
-        assert (tags["runlane.kind"], [tag for tag in tags if "own" in tag]) == ("crash", [f"own{number}"])
+        assert tags["runlane.kind"] == "probes.crash"
+        assert [tag for tag in tags if "own" in tag] == [f"own{number}"]
         assert connection.cursor().execute(f"SELECT pg_terminate_backend({backend}, 60000)").fetchone()[0]
     print(len(pids), "handler process")
 finally:

@@ -36,7 +36,7 @@ import sys, time
 from runlane_sdk import Client
 from workflows import describe
 
-while "describe" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
+while "workflows.describe" not in [kind["name"] for kind in Client().get("/v1/work-items/kinds")["items"]]:
     time.sleep(0.2)
 owner, dependency, lacks_server = describe.enqueue().result(timeout=120)
 print(owner, dependency.startswith(sys.prefix), lacks_server)
@@ -166,7 +166,7 @@ def test_task_tutorial_runs_in_a_project_with_only_the_sdk(release: Path, tmp_pa
 
     result = run_tutorial([*steps, ADD_WORKER, stop], tmp_path, release)
 
-    assert "\nproject True True\ncount_words\n1 event\n" in result.stdout, result.stderr
+    assert "\nproject True True\ntasks.count_words\n1 event\n" in result.stdout, result.stderr
     assert "FileNotFoundError" in result.stdout
     assert "1 passed" in result.stdout
     link = (tmp_path / "link.txt").read_text()

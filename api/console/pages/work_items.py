@@ -29,7 +29,12 @@ from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bul
 from api.console.routing import Context, action, page
 from api.schemas import ReasonRequest
 from api.work_items import routes as rest
-from api.work_items.schemas import CancelWorkItemsRequest, RetryWorkItemsRequest, WorkQuery
+from api.work_items.schemas import (
+    CancelWorkItemsRequest,
+    ReleaseWorkItemsRequest,
+    RetryWorkItemsRequest,
+    WorkQuery,
+)
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.states import ENDED, WorkStatus
@@ -75,6 +80,8 @@ async def show_item(context: Context, item_id: UUID) -> View:
         "Priority": item.priority,
         "Source": item.source,
         "Idempotency key": item.key,
+        "Predecessor": item.predecessor_id
+        and Link(str(item.predecessor_id), f"/work-items/{item.predecessor_id}"),
         "Created": item.created_at,
         "Due": None if item.ended_at else item.run_after,
         "Lease expires": item.lease_expires_at,
@@ -103,7 +110,9 @@ async def show_item(context: Context, item_id: UUID) -> View:
     ]
     retry = f"/work-items/{item_id}/retry" if item.status is WorkStatus.FAILED else None
     cancel = None if item.status in ENDED else f"/work-items/{item_id}/cancel"
-    return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, cancel])
+    is_stalled = item.status is WorkStatus.RUNNING and item.warning
+    release = f"/work-items/{item_id}/release" if is_stalled else None
+    return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, release, cancel])
 
 
 @action("/work-items/retry", Scope.WORK_ITEMS_WRITE, "Retry")
@@ -130,6 +139,18 @@ async def cancel_item(context: Context, item_id: UUID) -> Form:
     item = await rest.get_work_item(context.access, item_id)
     text = f"Cancel this {item.kind} item? Items that depend on it will stay pending."
     return Form(text, partial(rest.cancel_work_item, context.access, item_id), "Work item cancelled.")
+
+
+@action("/work-items/{item_id:uuid}/release", Scope.WORK_ITEMS_WRITE, "Release")
+async def release_item(context: Context, item_id: UUID) -> Form:
+    worker = (await rest.get_work_item(context.access, item_id)).worker or "none"
+
+    async def submit(body: ReasonRequest) -> Done:
+        request = ReleaseWorkItemsRequest(worker=worker, force=False, reason=body.reason)
+        result = await rest.release_work_items(context.access, request)
+        return Done(f"Released {plural(result.items, 'work item')}.")
+
+    return Form(f"Release the running items of worker {worker}? If it is alive, they may run twice.", submit)
 
 
 @action("/work-items/retry-all", Scope.WORK_ITEMS_WRITE, "Retry all failed")

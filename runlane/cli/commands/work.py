@@ -42,7 +42,8 @@ COLUMNS = (
 MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
     Column("MANUAL RETRIES", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
-    Column("AGED", "aged"), Column("ARCHIVED", "archived_at"), Column("WARNING", "warning"),
+    Column("PREDECESSOR", "predecessor_id"), Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
+    Column("WARNING", "warning"),
 )  # fmt: skip
 RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {
@@ -156,6 +157,15 @@ def enqueue(
         list[str] | None, typer.Option("--after", help="Item that must finish first. Repeatable.")
     ] = None,
     key: Annotated[str | None, typer.Option("--key", help="Deduplication key.")] = None,
+    release_key: Annotated[
+        bool, typer.Option("--release-key", help="Deduplicate only until the item is claimed.")
+    ] = False,
+    debounce_s: Annotated[
+        float | None,
+        typer.Option(
+            "--debounce", min=0, help="Replace a waiting item with this key, and wait these seconds."
+        ),
+    ] = None,
     source: Annotated[str | None, typer.Option("--source", help="Source label, for filtering.")] = None,
     priority: Annotated[int | None, typer.Option("--priority", help="Overrides the kind's priority.")] = None,
     delay_s: Annotated[float | None, typer.Option("--delay", min=0, help="Start delay in seconds.")] = None,
@@ -167,6 +177,7 @@ def enqueue(
     Pass a kind to add one item, or @FILE to add all of the items in that file in one transaction.
     """
     values = {"key": key, "source": source, "priority": priority, "delay_s": delay_s}
+    values |= {"release_key": release_key or None, "debounce_s": debounce_s}
     options: Json = {name: value for name, value in values.items() if value is not None}
     with open_client() as client:
         if after:
@@ -234,6 +245,22 @@ def cancel(
             confirm_cancel("item", filters, yes=yes)
         result = client.post(f"{PATH}/cancel", _selection(client, items, filters, reason))
     _print_changed(result, "Cancelled", as_json)
+
+
+@app.command("release")
+def release(
+    worker: Annotated[str, typer.Argument(help="The WORKER that `runlane work show` prints.")],
+    force: Annotated[bool, typer.Option("--force", help="Do not wait for a missed heartbeat.")] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Release the running items of a dead queue worker, without waiting for their leases.
+
+    The next live worker runs them again. Started items with max_attempts=1 fail instead.
+    """
+    with open_client() as client:
+        result = client.post(f"{PATH}/release", {"worker": worker, "force": force, "reason": reason})
+    _print_changed(result, "Released", as_json)
 
 
 @app.command("counts")

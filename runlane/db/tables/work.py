@@ -45,6 +45,8 @@ work_items = table(
     required("earlier_attempts", sa.Integer, default="0"),  # Claims before the latest manual retry.
     nullable("refused_by", ARRAY(sa.Text)),  # Workers whose code cannot parse the payload.
     nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
+    nullable("predecessor_id", sa.Uuid),  # Previous holder of the key, which must end first.
+    required("is_unrepeatable", sa.Boolean, default="false"),  # An at-most-once attempt has started.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
@@ -141,9 +143,9 @@ work_kinds = table(
     "work_kinds",
     required("name", sa.Text),
     required("spec", JSONB),
-    required("registered_at", Timestamp),
+    required("registered_at", Timestamp),  # When any worker first declared this spec.
     required("worker", sa.Text),
-    required("origin", sa.Text),  # The application's name or directory, and its modules.
+    required("modules", ARRAY(sa.Text)),  # The modules that the worker was told to load.
     required("lanes", ARRAY(sa.Text)),  # The queues that the worker serves, or empty for all.
     required("live_until", Timestamp),
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.

@@ -25,12 +25,12 @@ def register(functions: WorkerFunctions) -> None:
     functions.add_function(CANCEL, _cancel)
 
 
-async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[UUID]:
+async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[tuple[UUID, bool]]:
     async with context.pool.acquire() as conn, conn.transaction():
         kinds = await load_kinds(conn, {spec.kind for spec in specs})
         provenance = {"parent": str(context.item_id)}
         items = [replace(item, provenance=provenance) for item in follow_up_items(specs, kinds)]
-        return [result.id for result in await enqueue(conn, context.workspace_id, items)]
+        return [(result.id, result.is_new) for result in await enqueue(conn, context.workspace_id, items)]
 
 
 async def _cancel(context: CallContext, item_id: UUID) -> bool:

@@ -14,16 +14,17 @@ from runlane.bus import outbox
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
-from runlane.work import events
+from runlane.events.payloads.work import WorkItemEmitted
+from runlane.work import events, triggers
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
-from runlane.work.model import ReportResult
+from runlane.work.model import ClaimedItem, ReportResult
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import InFlightItem, follow_up_items, parse_storable, success_result
 from runlane.work.usage import record_usage
 from runlane_sdk.effects import AttemptEffects, Codec
-from runlane_sdk.protocol import FollowUpSpec, SuccessMessage, build_follow_up
+from runlane_sdk.protocol import EventSpec, FollowUpSpec, SuccessMessage, build_follow_up
 
 log = structlog.get_logger(__name__)
 
@@ -102,11 +103,8 @@ class Committer:
         specs = [build_follow_up(each) for each in context.effects.follow_ups]
         follow_ups = follow_up_items(specs, await self._kinds_of(conn, specs))
         await enqueue_follow_ups(conn, [replace(success, follow_ups=follow_ups)])
-        emitted = [
-            events.item_emitted(item.claimed, index, event.name, parse_storable(event.data, "event"))
-            for index, event in enumerate(message.events)
-        ]
-        await outbox.insert(conn, emitted)
+        if message.events:
+            await _publish(conn, item.claimed, message.events)
         # If a writer swallowed a database error, COMMIT would roll back silently. This raises instead.
         await conn.execute("SELECT")
         return result
@@ -114,6 +112,20 @@ class Committer:
     async def _kinds_of(self, conn: Connection, specs: Sequence[FollowUpSpec]) -> Mapping[str, AnyKind]:
         others = {spec.kind for spec in specs} - self.kinds.keys()
         return {**await load_kinds(conn, others), **self.kinds} if others else self.kinds
+
+
+async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpec]) -> None:
+    """Publish a handler's events in redacted form, and give the subscribed tasks the original data."""
+    now, redacted, originals = await conn.fetchval("SELECT clock_timestamp()"), [], []
+    for index, spec in enumerate(specs):
+        data = parse_storable(spec.data, "event")
+        payload = WorkItemEmitted(
+            item_id=item.id, kind=item.kind, attempt=item.attempt, name=spec.name, data=data
+        )
+        redacted.append(events.item_emitted(item, index, payload))
+        originals.append(triggers.from_handler(redacted[-1], now, payload.model_dump(mode="json")))
+    await outbox.insert(conn, redacted)
+    await triggers.enqueue_for_events(conn, originals)
 
 
 async def _run_statement(conn: Connection, sql: str, rows: Sequence[Sequence[object]]) -> None:

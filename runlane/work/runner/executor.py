@@ -9,7 +9,7 @@ receives a batch of items instead and runs them in order; see `runlane.work.runn
 import asyncio
 import json
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -26,8 +26,16 @@ from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.telemetry import health
 from runlane.work.claims import claim_items, time_until_due
+from runlane.work.dead_letters import fail_attempts
 from runlane.work.functions import CallContext, WorkerFunctions
-from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
+from runlane.work.kinds import (
+    EXTRACTION_SLOTS,
+    MAX_PREFETCH,
+    AnyKind,
+    AttemptLimits,
+    ProcessLimits,
+    runs_at_most_once,
+)
 from runlane.work.leases import record_refusal, record_start, release_leases
 from runlane.work.limits import build_rules, refund_rate
 from runlane.work.model import (
@@ -36,13 +44,14 @@ from runlane.work.model import (
     ClaimedItem,
     WorkClaimRequest,
 )
-from runlane.work.registry import BUILT_IN
+from runlane.work.registry import BUILT_IN, find_strictest_limits
 from runlane.work.runner.committer import Committer
 from runlane.work.runner.completer import BatchCompleter
 from runlane.work.runner.in_flight import (
     InFlightItem,
     crash_result,
     failure_result,
+    interrupted_result,
     success_result,
     timeout_result,
     unwritable_result,
@@ -52,9 +61,10 @@ from runlane.work.runner.notifier import Notifier, listen_for_work
 from runlane.work.runner.pool import ProcessPool
 from runlane.work.runner.prefetch import WINDOW_S, PrefetchLimit, WaitingItems
 from runlane.work.runner.process import HandlerProcess, Program, Submission
+from runlane.work.triggers import is_subscribed
 from runlane.work.usage import record_usage
 from runlane_sdk.errors import Error
-from runlane_sdk.kinds import ClaimLane
+from runlane_sdk.kinds import ClaimLane, KindSpec
 from runlane_sdk.protocol import (
     UNREADABLE,
     AttemptMessage,
@@ -150,6 +160,7 @@ class WorkExecutor:
     def __init__(self, pool: Pool, config: ExecutorConfig) -> None:
         self.worker = config.worker
         self.notifier = Notifier()  # Signals new work or free capacity.
+        self.kinds_changed = asyncio.Event()  # Set when another worker starts or stops.
         self._pool = pool
         self._config = config
         self._log = log.bind(worker=config.worker)
@@ -183,7 +194,9 @@ class WorkExecutor:
     async def open(cls, pool: Pool, config: ExecutorConfig) -> AsyncIterator["WorkExecutor"]:
         """Start an executor, and kill its handler processes when the block exits."""
         executor = cls(pool, config)
-        listen = partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now)
+        listen = partial(
+            listen_for_work, pool, executor.notifier, executor._renewer.renew_now, executor.kinds_changed.set
+        )
         executor._spawn(run_supervised("completer", executor._completer.run))
         executor._spawn(run_supervised("lease_renewer", executor._renewer.run))
         executor._spawn(run_supervised("listener", listen))
@@ -208,6 +221,16 @@ class WorkExecutor:
         if not self._config.queues and (new := set(queues).difference(self._queues)):
             self._queues += new
             self.notifier.notify()
+
+    def adopt_limits(self, registered: Mapping[str, AnyKind]) -> None:
+        """Also obey the limits of the other deployed versions of this worker's tasks."""
+        for program in self._config.programs:
+            for own in program.kinds:
+                if isinstance(own, KindSpec) and isinstance(others := registered.get(own.name), KindSpec):
+                    limits = find_strictest_limits([own, others]) | {"per": others.per}
+                    self._kinds[own.name] = own.model_copy(update=limits)
+        self._rules = build_rules(self._kinds.values())
+        self.notifier.notify()
 
     @property
     def busy(self) -> int:
@@ -317,8 +340,14 @@ class WorkExecutor:
                     continue
                 self._stop(previous)
             kind = self._kinds[claimed.kind]
-            items.append(InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind), is_prefetch))
-        self._in_flight.update(items)
+            limits = self._config.limits.for_kind(kind)
+            item = InFlightItem(claimed, kind.lease, limits, is_prefetch, runs_at_most_once(kind))
+            self._in_flight.add(item)
+            if isinstance(names := claimed.provenance.get("on"), list) and not is_subscribed(kind, names):
+                item.is_stopped = True
+                self._spawn(self._release(item, f"This version of the task has no on={names[-1]!r}."))
+            else:
+                items.append(item)
         self._waiting.add(items)
         self._fill_slots()
 
@@ -360,12 +389,19 @@ class WorkExecutor:
     async def drain(self, grace: timedelta) -> None:
         """Shut down gracefully: stop claiming work items and give running handlers `grace` to finish.
 
-        The remaining handlers are then killed, and their items are released for other workers.
+        The remaining handlers are then stopped as if their items were cancelled, and the items are released.
         """
         self._is_draining = True
         self._fill_slots()
         await self.notifier.wait_until(lambda: not self._slots and not self._claiming.locked(), grace)
         stopped = len(self._slots)
+        for child in {item.child for item in self._busy if item.child}:
+            child.recall()
+        for item in self._busy:
+            if item.child is not None:
+                item.is_interrupted = not item.is_stopped
+                self._stop(item)
+        await self.notifier.wait_until(lambda: not self._slots, self._config.stop_grace)
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT.total_seconds()):
                 await _cancel(self._slots)
@@ -379,20 +415,27 @@ class WorkExecutor:
         """Give up a work item's lease, so that another worker can claim it at once. No failure is counted.
 
         `refusal` says why this worker cannot run the item. It then does not claim the item again.
+
+        An item that may run at most once fails instead, if its handler may have been called.
         """
+        kind, has_started = self._kinds[item.claimed.kind], item.is_submitted and not refusal
+        must_fail = has_started and (item.is_unrepeatable or runs_at_most_once(kind))
         # Each item has its own transaction, so that one locked row does not delay the other items.
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 await conn.execute("SET LOCAL lock_timeout = '3s'")
-                if await release_leases(conn, [item.claimed.ref]) and refusal:
+                if must_fail:
+                    await fail_attempts(conn, [interrupted_result(item)])
+                elif await release_leases(conn, [item.claimed.ref]) and refusal:
                     await record_refusal(conn, item.claimed.ref, refusal)
-                if self._kinds[item.claimed.kind].rate and (refusal or not item.is_submitted):
+                if kind.rate and not has_started:
                     await refund_rate(conn, item.claimed.ref)
                 await record_usage(conn, [item.usage_report()])
         except DRIVER_ERRORS as error:  # The lease will expire instead.
             self._log.warning("work_release_failed", **item.log_fields, error=type(error).__name__)
         else:
-            self._log.info("work_ended", **item.outcome_log_fields(AttemptOutcome.RELEASED))
+            outcome = AttemptOutcome.FAILED if must_fail else AttemptOutcome.RELEASED
+            self._log.info("work_ended", **item.outcome_log_fields(outcome))
         self._forget(item)
 
     def _forget(self, item: InFlightItem) -> None:
@@ -409,10 +452,12 @@ class WorkExecutor:
                 await self._release(first)
                 return
             try:
-                if first.needs_start_record:
-                    await self._record_start(first)
+                is_recorded = not first.needs_start_record or await self._record_start(first)
                 if first.is_stopped:
                     self._forget(first)
+                    return
+                if self._is_draining or (first.is_unrepeatable and not is_recorded):
+                    self._release_unstarted([first])
                     return
                 batch += self._take_followers(first, child)
                 await self._run_batch(batch, child)
@@ -426,12 +471,13 @@ class WorkExecutor:
             for item in batch:
                 self._forget(item)
 
-    async def _record_start(self, item: InFlightItem) -> None:
+    async def _record_start(self, item: InFlightItem) -> bool:
         try:
             async with self._pool.acquire() as conn:
-                await record_start(conn, item.claimed.ref)
-        except DRIVER_ERRORS as error:  # The item runs anyway. At worst, one crash is not counted.
+                return await record_start(conn, item.claimed.ref, is_unrepeatable=item.is_unrepeatable)
+        except DRIVER_ERRORS as error:  # A repeatable item runs anyway. At worst, one crash is not counted.
             self._log.warning("work_start_not_recorded", **item.log_fields, error=type(error).__name__)
+            return False
 
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
         """Take work items from the waiting list to run after `first` in the same handler process.
@@ -491,7 +537,12 @@ class WorkExecutor:
         Returns None if this method has already stored the result. It does so when a successful handler
         requested side effects, such as database writes, and when the item is left to other workers.
         """
-        if (message := await self._wait_for_handler(item, submission)) is None:
+        message = await self._wait_for_handler(item, submission)
+        if item.is_interrupted:  # Even a handler that returns may have skipped the rest of its work.
+            await child.kill()
+            await self._release(item)
+            return None
+        if message is None:
             exit_status = await child.kill()
             self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
             return timeout_result(item) if item.is_timed_out else crash_result(item, exit_status)

@@ -21,11 +21,12 @@ from runlane.work.model import (
     ClaimedItem,
     LeaseRenewal,
     NewItem,
-    get_limit_key,
+    build_item,
 )
 from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
+from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR
 from runlane_sdk.errors import TransientError
 from runlane_sdk.protocol import FailureMessage, FollowUpSpec, SuccessMessage
 
@@ -41,11 +42,13 @@ class InFlightItem:
     lease: timedelta
     limits: AttemptLimits
     is_prefetched: bool = False
+    is_unrepeatable: bool = False  # The item may run at most once.
     claimed_at: float = field(default_factory=time.monotonic)
     child: HandlerProcess | None = None  # The process that is running the item or will run it next.
     is_submitted: bool = False  # A process has received the item, so its handler may have been called.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
     is_timed_out: bool = False
+    is_interrupted: bool = False  # The handler was asked to stop because the worker is shutting down.
     progress: dict[str, object] | None = None  # The latest report, until it is written.
     result: AttemptReport | None = None  # Cleared once it is written.
     seconds: float = 0.0  # The handler's run time.
@@ -65,9 +68,10 @@ class InFlightItem:
         """Whether the worker must record in the database that it is starting this work item.
 
         This is true for an item that was claimed in advance and is not on its first attempt. If the worker
-        crashes, the record shows that the item was running and may have caused the crash.
+        crashes, the record shows that the item was running and may have caused the crash. It is also true
+        for an item that may run at most once, which must then fail.
         """
-        return self.is_prefetched and self.claimed.attempt > 1
+        return self.is_unrepeatable or (self.is_prefetched and self.claimed.attempt > 1)
 
     def usage_report(self) -> AttemptUsage:
         return AttemptUsage(self.claimed.ref, self.usage)
@@ -146,6 +150,12 @@ def timeout_result(item: InFlightItem) -> AttemptFailure:
     return replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
 
 
+def interrupted_result(item: InFlightItem) -> AttemptFailure:
+    """Build the report for an item that may run at most once, and that its worker cannot finish."""
+    failure = _permanent_failure(item, f"work.{INTERRUPTED}", "")
+    return replace(failure, error=INTERRUPTED_ERROR, reason=INTERRUPTED)
+
+
 def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
     """Build a permanent failure report for a work item whose result could not be stored.
 
@@ -202,12 +212,7 @@ def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind])
     items = []
     get_validator = cache(lambda name: build_payload_validator(kinds[name]))
     for spec in specs:
-        kind = require_kind(kinds, spec.kind)
+        kind = require_kind(kinds, spec.kind, spec.function)
         payload = get_validator(spec.kind)(json.loads(spec.payload))
-        fields = spec.model_dump(exclude={"delay_s", "payload"})
-        fields["priority"] = kind.priority if spec.priority is None else spec.priority
-        fields["limit_key"] = get_limit_key(kind, payload)
-        items.append(
-            NewItem(**fields, queue=kind.queue, payload=payload, delay=timedelta(seconds=spec.delay_s))
-        )
+        items.append(build_item(kind, payload, **spec.model_dump(exclude={"kind", "function", "payload"})))
     return tuple(items)

@@ -44,19 +44,24 @@ class Notifier:
                     await changed.wait()
 
 
-async def listen_for_work(pool: Pool, notifier: Notifier, check_leases: Callable[[], None]) -> None:
+async def listen_for_work(
+    pool: Pool, notifier: Notifier, check_leases: Callable[[], None], check_kinds: Callable[[], None]
+) -> None:
     """Listen for the work queue's PostgreSQL notifications forever.
 
-    New work wakes `notifier`, and a cancelled item triggers a call to `check_leases`. Both also happen after
-    each reconnect, because notifications may have been missed.
+    New work wakes `notifier`, a cancelled item triggers a call to `check_leases`, and a worker that starts or
+    stops one to `check_kinds`. All three also happen after each reconnect, because notifications may have
+    been missed.
     """
 
     def catch_up() -> None:
         notifier.notify()
         check_leases()
+        check_kinds()
 
     handlers: dict[str, Handler] = {
         names.WORK_CHANNEL: lambda _: notifier.notify(),
         names.WORK_STOPS_CHANNEL: lambda _: check_leases(),
+        names.WORK_KINDS_CHANNEL: lambda _: check_kinds(),
     }
     await listen_forever(pool, handlers, on_connect=catch_up, backoff=new_backoff())

@@ -53,8 +53,6 @@ class Program:
     modules: tuple[str, ...]
     directory: Path | None = None
     kinds: tuple[AnyKind, ...] = ()
-    origin: str = ""
-    """The application's name or directory, and its modules."""
 
 
 @dataclass(frozen=True, slots=True)

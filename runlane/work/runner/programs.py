@@ -1,7 +1,7 @@
 """Loading of work item handlers: Runlane's built-in ones and those of a user's application."""
 
+import hashlib
 import os
-import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +13,7 @@ from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.process import HandlerProcess, Program
 from runlane.work.triggers import validate_trigger
 from runlane_sdk.handlers import find_handlers
+from runlane_sdk.identity import read_project_name
 
 
 def built_in_program() -> Program:
@@ -30,7 +31,7 @@ async def load_application(
     otherwise Runlane's own interpreter.
 
     The kinds belong to the application `name`. It defaults to the project's name in `pyproject.toml`, or else
-    to each handler's top-level package.
+    to one that is unique to `directory`, since nothing shows that other directories hold the same project.
 
     Raises:
         Invalid: The modules cannot be loaded (`kind.application`).
@@ -48,16 +49,17 @@ async def load_application(
             )
         raise Invalid(detail, code="kind.application") from error
     await child.close()
-    with suppress(OSError, KeyError, ValueError):
-        name = name or str(tomllib.loads((directory / "pyproject.toml").read_text())["project"]["name"])
-    kinds = tuple(
-        each.model_copy(update={"application": name or each.application}) for each in child.ready.kinds
-    )
+    name = name or read_project_name(directory) or _name_directory(directory)
+    kinds = tuple(each.model_copy(update={"application": name}) for each in child.ready.kinds)
     for kind in kinds:
         validate_trigger(kind)
-    return replace(
-        program, kinds=kinds, origin=f"{name or Path.cwd() / directory}: {', '.join(sorted(names))}"
-    )
+    return replace(program, kinds=kinds)
+
+
+def _name_directory(directory: Path) -> str:
+    # Links are not resolved, so a `current` link keeps its name from release to release.
+    path = os.path.abspath(directory)
+    return f"{Path(path).name}-{hashlib.sha256(os.fsencode(path)).hexdigest()[:8]}"
 
 
 def read_modification_times(directory: Path) -> dict[Path, int]:

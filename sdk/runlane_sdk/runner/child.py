@@ -34,7 +34,6 @@ from runlane_sdk.handlers import (
     use_context,
 )
 from runlane_sdk.hooks import HOOKS, attempt_hooks, run_hooks
-from runlane_sdk.kinds import KindSpec
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
@@ -358,10 +357,6 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
     return handlers
 
 
-def _describe(handler: WorkHandler[Any]) -> KindSpec:
-    return handler.kind.spec.model_copy(update={"application": handler.__module__.partition(".")[0]})
-
-
 def _run_batch(
     batch: list[Attempt], handlers: dict[str, WorkHandler[Any]], channel: Channel, baseline: Baseline
 ) -> str:
@@ -393,7 +388,7 @@ def serve(config_json: str) -> None:
     asyncio.set_event_loop(loop)
     try:
         handlers = _load(config)
-        kinds = tuple(map(_describe, handlers.values())) if config["is_application"] else ()
+        kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
         run_hooks("start", loop.run_until_complete)
     except BaseException as error:  # noqa: BLE001  # Application code can raise anything.
         channel.send(build_failure(error))

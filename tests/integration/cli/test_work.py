@@ -164,3 +164,16 @@ async def test_wait_stops_at_a_barrier_or_timeout(terminal: Terminal, queue: Que
     assert (early.code, json.loads(early.out)["status"]) == (ExitCode.TIMED_OUT, "pending")
     assert barred.code == ExitCode.RUN_CANCELLED
     assert str(first) in barred.err
+
+
+async def test_release_of_a_worker_that_may_be_alive_needs_force(
+    terminal: Terminal, queue: QueueHarness
+) -> None:
+    (added,) = await queue.add(item())
+    await queue.claim_one("lost")
+
+    refused = await terminal.run("work", "release", "lost")
+    forced = await terminal.run("work", "release", "lost", "--force")
+
+    assert (refused.code, "Released 1 item." in forced.err) == (ExitCode.REFUSED, True)
+    assert (await queue.claim_one("live")).id == added

@@ -108,6 +108,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/workers/{worker_id}/delete", {}, "– Deleted"),
     ("/work-items/{item_id}/retry", {}, "Runnable"),
     ("/work-items/retry?ids={item_id}&ids={other_item_id}", {}, "Queued 1 work item. Skipped 1"),
+    ("/work-items/{item_id}/release", {}, "Released 0 work items."),
     ("/work-items/{item_id}/cancel", {}, "– Cancelled"),
     ("/jobs/retry-all", {}, "Queued 0 jobs."),
     ("/jobs/cancel-all?tool=webcrawl", {}, "Cancelled 1 job."),

@@ -41,7 +41,7 @@ def runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> RunnerHarness:
 async def start(runner: RunnerHarness, executor: WorkExecutor, kind: str, **arguments: object) -> UUID:
     """Enqueue an item and claim it, ahead of any retries."""
     await runner.pool.execute("UPDATE work_items SET priority = 0 WHERE status = 'runnable'")
-    (item_id,) = await runner.queue.add(item(kind=kind, payload=encode_json(arguments)))
+    (item_id,) = await runner.queue.add(item(kind=runner.qualify(kind), payload=encode_json(arguments)))
     await until(lambda: executor.claim("general"))
     return item_id
 
@@ -145,7 +145,7 @@ async def test_usage_of_killed_attempts_adds_up(runner: RunnerHarness) -> None:
         ("wait", "cancel", "cancelled", 1),
         ("wait_in_thread", "cancel", "cancelled", 0),
         ("wait_briefly", "timeout", "failed", 1),
-        ("wait", "drain", "runnable", 0),
+        ("wait", "drain", "runnable", 1),
     ],
 )
 async def test_stopped_attempt_keeps_its_usage_and_leaves_no_thread(
@@ -181,7 +181,7 @@ async def test_usage_is_saved_while_running_and_counted_once_after_a_reclaim(run
 async def test_worker_recovers_from_running_out_of_file_descriptors(runner: RunnerHarness) -> None:
     async with runner.executor() as executor:
         pid = (await run(runner, executor, "retain"))["result"]
-        processes = executor._processes["retain"]
+        processes = executor._processes[runner.qualify("retain")]
         os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(child.is_alive for child in processes._idle))
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -238,7 +238,7 @@ async def test_rows_events_follow_ups_and_result_commit_together(
     assert tuple(note) == ("a", runner.workspace_id, [ordinary_tasks.WRITTEN_AT], b"\xff", {"a": 1})
     (event,) = await runner.pool.fetch("SELECT data FROM outbox WHERE type = 'work_item.emitted'")
     assert (event["data"]["name"], event["data"]["data"]) == ("note.saved", {"text": "a"})
-    assert await runner.pool.fetchval("SELECT count(*) FROM work_items WHERE kind = 'retain'") == 1
+    assert await runner.pool.fetchval("SELECT count(*) FROM work_items WHERE kind LIKE '%.retain'") == 1
 
 
 async def test_application_overrides_built_in_handlers_and_server_packages(
@@ -246,7 +246,7 @@ async def test_application_overrides_built_in_handlers_and_server_packages(
 ) -> None:
     (tmp_path / "api").mkdir()  # Without __init__.py, in the server's own environment.
     (tmp_path / "api/jobs.py").write_text(
-        "import runlane_sdk\n@runlane_sdk.task\ndef render_doc(doc_id): return doc_id"
+        "import runlane_sdk\n@runlane_sdk.task(name='render_doc')\ndef render_doc(doc_id): return doc_id"
     )
     application = await load_application(["api/jobs.py"], tmp_path, "", ProcessLimits())
 

@@ -4,6 +4,8 @@ import asyncio
 from asyncio import to_thread
 from contextlib import AsyncExitStack
 from pathlib import Path
+from runpy import run_path
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -42,8 +44,8 @@ def welcome(user: int): return 1 / user
 def release(folder: Path, source: str, module: str = "shop") -> dict[str, object]:
     """Write an application, and return its worker's settings."""
     folder.mkdir(exist_ok=True)
-    (folder / f"{module}.py").write_text(f"from runlane_sdk import hook, task\n{source}\n")
-    return {"work_apps": module, "work_app_dir": folder, "work_drain_timeout_s": 60}
+    (folder / f"{module}.py").write_text(f"from runlane_sdk import current_context, hook, task\n{source}\n")
+    return {"work_apps": module, "work_app_dir": folder, "work_app_name": "shop", "work_drain_timeout_s": 60}
 
 
 async def wait_for_workers(pool: Pool, count: int) -> None:
@@ -61,7 +63,7 @@ async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
     async def send() -> None:
         while not stop.is_set():
             batch = list(payloads)
-            ids = await to_thread(client.enqueue_many, "welcome", batch)
+            ids = await to_thread(client.enqueue_many, "shop.welcome", batch)
             expected.update(zip(ids, (each.get("lang", "en") for each in batch), strict=True))
             await asyncio.sleep(0.1)
 
@@ -114,7 +116,7 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
     old = release(tmp_path / "1", OLD)
     new = release(tmp_path / "2", NEW.replace("@task", "@task(queue='renamed')"))
     await register_application(settings.model_copy(update=new))
-    sent = await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
+    sent = await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
     with pytest.raises(TimeoutError, match="No running worker has this task"):
         await sent.aresult(0)
 
@@ -125,7 +127,7 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
         assert "No running worker can parse" in str(found.warning)
         assert "lang: Extra inputs" in str(found.last_error)
         with pytest.raises(ApiError, match="lang: Extra inputs"):
-            await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
+            await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
 
         async with queue_worker(settings, **new):
             assert await sent.aresult(60) == "de"
@@ -135,18 +137,18 @@ async def test_item_that_no_worker_can_run_says_so_and_waits(
 async def test_second_application_cannot_take_a_name_in_use(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
-    blog = settings.model_copy(update=release(tmp_path / "blog", OLD, "blog"))
-    twin = settings.model_copy(update=release(tmp_path / "twin", OLD))
+    unnamed = {"work_app_name": ""}
+    blog = settings.model_copy(update=release(tmp_path / "blog", OLD) | {"work_app_name": "blog"})
+    twin = settings.model_copy(update=release(tmp_path / "twin", OLD) | unnamed)
     async with queue_worker(settings, **release(tmp_path / "shop", OLD)):
         await wait_for_workers(pool, 1)
-        with capture_logs() as lines:
+        with pytest.raises(Invalid, match=r"belongs to the application 'shop', so 'twin-\w+'"):
             await register_application(twin)
-        assert "work_tasks_shared" in [line["event"] for line in lines]
         (tmp_path / "twin/pyproject.toml").write_text("[project]\nname = 'twin'")
         with pytest.raises(Invalid, match="belongs to the application 'shop', so 'twin'"):
             await register_application(twin)
 
-    waiting = await to_thread(client.enqueue, "welcome", {"user": 1})
+    waiting = await to_thread(client.enqueue, "shop.welcome", {"user": 1})
     with pytest.raises(Invalid, match="'shop', so 'blog'"):
         await register_application(blog)
     await waiting.acancel()
@@ -160,7 +162,7 @@ async def test_worker_stops_if_its_name_is_taken_while_it_starts(
     async def register_both(settings: Settings) -> Program:
         program = await register_application(settings)
         async with pool.acquire() as conn:
-            await register_kinds(conn, [WorkKind(name="welcome", payload=Payload)], "rival")
+            await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program
 
     monkeypatch.setattr("runlane.queue_worker.register_application", register_both)
@@ -172,8 +174,8 @@ async def test_refused_item_does_not_count_toward_the_rate(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
     await register_application(settings.model_copy(update=release(tmp_path / "2", NEW)))
-    await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
-    readable = await to_thread(client.enqueue, "welcome", {"user": 1})
+    await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
+    readable = await to_thread(client.enqueue, "shop.welcome", {"user": 1})
     old = release(tmp_path / "1", OLD.replace("@task", "@task(rate='1/hour')"))
     async with queue_worker(settings, **old):
         assert await readable.aresult(60) == "en"
@@ -189,7 +191,7 @@ async def test_reload_survives_a_broken_edit(
             await until(lambda: "work_reload_failed" in [line["event"] for line in lines])
             release(tmp_path / "app", NEW)
             await until(lambda: [line["event"] for line in lines].count("worker_started") == 2)
-            sent = await to_thread(client.enqueue, "welcome", {"user": 1, "lang": "de"})
+            sent = await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
             assert await sent.aresult(60) == "de"
 
 
@@ -198,8 +200,126 @@ async def test_hooks_surround_the_process_and_its_attempts(
 ) -> None:
     async with queue_worker(settings, **release(tmp_path, HOOKS)):
         await wait_for_workers(pool, 1)
-        _, last = await to_thread(client.enqueue_many, "welcome", [{"user": 0}, {"user": 1}])
+        _, last = await to_thread(client.enqueue_many, "shop.welcome", [{"user": 0}, {"user": 1}])
         await client.aresult(last, 60)
 
     calls = ", ".join((tmp_path / "hooks").read_text().splitlines())
     assert calls == "start, stop, start, before, error division by zero, after, before, after, stop"
+
+
+def load(folder: Path, module: str, client: Client, name: str = "purge") -> Any:
+    """Import a task as a producer does."""
+    return run_path(str(folder / f"{module}.py"), run_name=module)[name].using(client)
+
+
+def purge(result: str, options: str = "") -> str:
+    return f"@task({options})\ndef purge(pk: int): return '{result}'"
+
+
+async def test_functions_with_one_name_in_two_modules_are_different_tasks(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    orders, users = (release(tmp_path, purge(module), module) for module in ("orders", "users"))
+    async with queue_worker(settings, **users):
+        await wait_for_workers(pool, 1)
+        with pytest.raises(ApiError, match=r"Unknown work kind 'orders\.purge'"):
+            await load(tmp_path, "orders", client).aenqueue(7)
+        async with queue_worker(settings, **orders):
+            await wait_for_workers(pool, 2)
+            items = await to_thread(load(tmp_path, "orders", client).map, range(20))
+            assert {await each.aresult(60) for each in items} == {"orders"}
+
+
+async def test_two_functions_cannot_share_an_explicit_name(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    orders, users = (release(tmp_path, purge(each, "name='purge'"), each) for each in ("orders", "users"))
+    async with queue_worker(settings, **users):
+        await wait_for_workers(pool, 1)
+        with pytest.raises(
+            ApiError, match=r"run users\.purge under the name purge, but the caller is orders"
+        ):
+            await load(tmp_path, "orders", client).aenqueue(7)
+        with pytest.raises(Invalid, match=r"orders\.purge needs another name"):
+            await register_application(settings.model_copy(update=orders))
+    with pytest.raises(Invalid, match="needs another name"):
+        await register_application(settings.model_copy(update=orders))
+
+    (tmp_path / "users.py").unlink()  # Now the function has moved.
+    await register_application(settings.model_copy(update=orders))
+
+
+async def test_producer_of_another_project_is_refused(
+    settings: Settings, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, _ = (release(tmp_path / each, purge(each), "jobs") for each in ("shop", "blog"))
+    for each in ("shop", "blog"):
+        (tmp_path / each / "pyproject.toml").write_text(f"[project]\nname = '{each}'")
+    await register_application(settings.model_copy(update=shop))
+
+    with pytest.raises(ApiError, match=r"the caller is blog:jobs\.purge"):
+        await load(tmp_path / "blog", "jobs", client).aenqueue(7)
+    assert (await load(tmp_path / "shop", "jobs", client).aenqueue(7)).is_new
+    monkeypatch.setenv("RUNLANE_WORK_APP_NAME", "wiki")
+    with pytest.raises(ApiError, match="'shop', not 'wiki'"):
+        await load(tmp_path / "shop", "jobs", client).aenqueue(7)
+
+
+async def test_moved_task_keeps_its_items_and_callers_under_its_former_name(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    old = release(tmp_path, purge("old"), "jobs")
+    new = release(tmp_path, purge("moved", "name='jobs.purge'"), "orders")
+    await register_application(settings.model_copy(update=old))
+    pending = await load(tmp_path, "jobs", client).aenqueue(1)
+    await pool.execute("UPDATE work_kinds SET live_until = now() - interval '11 minutes'")
+
+    async with queue_worker(settings, **new):
+        assert await pending.aresult(60) == "moved"
+        for module in ("jobs", "orders"):
+            assert await (await load(tmp_path, module, client).aenqueue(2)).aresult(60) == "moved"
+
+
+EMITTER = """
+from runlane_sdk.events import WorkItemEmitted
+@task
+def pay(names: list[str], data: dict):
+    for name in names:
+        current_context().emit(name, data)
+@task(on={on!r})
+def ship(event: WorkItemEmitted): return [{version}, event.name, event.data]
+"""
+
+
+async def test_emitted_data_reaches_only_the_subscribed_version_and_is_redacted_elsewhere(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    old = release(tmp_path / "1", EMITTER.format(on="emitted:paid", version=1))
+    new = release(tmp_path / "2", EMITTER.format(on=("emitted:paid", "emitted:refunded"), version=2))
+    data = {"sku": "sk-1042", "next_page_token": "page-2", "nested": [{"password": "Zq7madeUp42x"}]}
+    await register_application(settings.model_copy(update=new))
+    async with queue_worker(settings, **old):
+        await to_thread(client.enqueue, "shop.pay", {"names": ["paid", "refunded", "other"], "data": data})
+        await until(
+            lambda: pool.fetchval("SELECT count(*) = 3 FROM work_attempts WHERE ended_at IS NOT NULL")
+        )
+    async with queue_worker(settings, **new):
+        await until(lambda: pool.fetchval("SELECT every(status = 'done') FROM work_items"))
+
+    results = await pool.fetch("SELECT result FROM work_item_details WHERE result IS NOT NULL ORDER BY 1")
+    assert [row[0] for row in results] == [[1, "paid", data], [2, "refunded", data]]
+    published = await pool.fetchval("SELECT string_agg(data::text, '') FROM outbox")
+    assert ("refunded" in published, "Zq7madeUp42x" in published) == (True, False)
+
+
+async def test_old_worker_obeys_the_limit_of_a_new_version(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    old = release(tmp_path / "1", OLD)
+    new = release(tmp_path / "2", OLD.replace("@task", "@task(rate='1/hour')")) | {"work_queues": "none"}
+    async with queue_worker(settings, **new):
+        await wait_for_workers(pool, 1)
+        first, second = await to_thread(client.enqueue_items, "shop.welcome", [{"user": 1}] * 2)
+        async with queue_worker(settings, **old, work_slots=3):
+            await first.aresult(60)
+        assert await second.astatus() == "runnable"

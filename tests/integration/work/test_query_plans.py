@@ -172,7 +172,7 @@ async def test_next_due_query_uses_only_partial_indexes(database: Database, crow
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
-    assert "work_items_pkey" not in found
+    assert "work_items_pkey on work_items w" not in found  # Only a predecessor is looked up by its id.
 
 
 async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) -> None:
@@ -201,7 +201,8 @@ async def test_key_and_dependent_lookups_use_their_indexes(pool: Pool, crowded: 
     await pool.execute("UPDATE work_items SET key = id::text, body_hash = sha256('') WHERE status = 'done'")
     await pool.execute("VACUUM ANALYZE work_items, work_item_edges")
 
-    assert "work_items_key" in await plan(pool, enqueue._FIND_BY_KEY, crowded, ["k"])
+    for statement in (enqueue._FIND_BY_KEY, enqueue._LOCK_BY_KEY):
+        assert "work_items_key" in await plan(pool, statement, crowded, ["k"])
     assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY_EDGES, [crowded], [uuid4()])
 
 

@@ -1,11 +1,6 @@
 """The complete queue worker against a real PostgreSQL server."""
 
-import asyncio
-import os
 import signal
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -18,30 +13,9 @@ from runlane.telemetry import health
 from runlane.work.runner.executor import WorkExecutor
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_queue_harness import another_workspace
-from tests.support.work.work_runner_harness import APP, RunnerHarness, queue_worker
+from tests.support.work.work_runner_harness import RunnerHarness, queue_worker, worker_process
 
 pytestmark = pytest.mark.integration
-
-
-@asynccontextmanager
-async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run a queue worker as a subprocess, through the CLI."""
-    environment = {
-        "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
-        "RUNLANE_STATE_DIR": str(settings.state_dir),
-        "RUNLANE_WORK_SLOTS": "3",
-        "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
-        "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
-    } | {f"RUNLANE_{name.upper()}": str(value) for name, value in APP.items()}
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
-    )
-    try:
-        yield process
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
 
 
 async def test_worker_completes_immediate_and_delayed_items_in_both_claim_lanes(

@@ -26,7 +26,7 @@ class Rendered:
     day: date
 
 
-@task
+@task(name="render_doc")
 def render_doc(doc_id: str) -> Rendered:
     return Rendered(date.fromisoformat(doc_id))
 
@@ -72,7 +72,7 @@ async def test_running_api_accepts_a_kind_once_it_is_registered(client: Client, 
     assert first == again
     assert await pool.fetchval("SELECT priority FROM work_items WHERE run_after > now()") == 7
     with pytest.raises(ApiError, match="day: Input should match format: date"):
-        await to_thread(client.enqueue, "remind", {"day": "tomorrow"})
+        await to_thread(client.enqueue, remind.kind.name, {"day": "tomorrow"})
 
 
 async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
@@ -93,7 +93,7 @@ FORKING_PRODUCER = """
 import json, multiprocessing, sys
 from runlane_sdk import Client, task
 
-@task
+@task(name="render_doc")
 def render_doc(doc_id: str) -> None: ...
 
 def enqueue(process):

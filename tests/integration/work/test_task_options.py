@@ -3,6 +3,7 @@
 import json
 from asyncio import to_thread
 from collections import Counter
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -49,7 +50,7 @@ async def test_retry_options(settings: Settings, pool: Pool, client: Client) -> 
     assert pids == pids[:1] * 5
     rows = await pool.fetch(
         """SELECT status, round(extract(epoch FROM run_after - a.ended_at) / 60) AS minutes
-           FROM work_items JOIN work_attempts a ON item_id = id WHERE kind = 'picky' ORDER BY id"""
+           FROM work_items JOIN work_attempts a ON item_id = id WHERE kind LIKE '%.picky' ORDER BY id"""
     )
     assert [row["status"] for row in rows] == ["runnable", "runnable", "failed", "failed"]
     assert (rows[0]["minutes"] in (8, 9, 10), rows[1]["minutes"]) == (True, 360)
@@ -69,7 +70,7 @@ async def test_worker_serves_only_its_queues(settings: Settings, client: Client)
 @pytest.mark.slow
 async def test_workers_share_limits(settings: Settings, pool: Pool, client: Client) -> None:
     await to_thread(tasks.send.using(client).map, ["ada", "bob"] * 15)
-    await to_thread(client.enqueue_many, "call_api", [{}] * 5)
+    await to_thread(client.enqueue_many, tasks.call_api, [{}] * 5)
     async with worker(settings, work_slots=3), worker(settings):
         await until(lambda: pool.fetchval("SELECT every(status = 'done') FROM work_items"))
 
@@ -79,7 +80,13 @@ async def test_workers_share_limits(settings: Settings, pool: Pool, client: Clie
            WINDOW w AS (PARTITION BY kind, limit_key ORDER BY claimed_at)"""
     )
     assert Counter(row["is_serial"] for row in rows if row["kind"] == "shop.send") == {None: 2, True: 28}
-    assert await pool.fetchval("SELECT count(*) FROM work_starts") in (1, 2)
+    starts = await pool.fetchval(
+        """SELECT array_agg(claimed_at ORDER BY claimed_at) FROM work_items JOIN work_attempts ON item_id = id
+           WHERE kind = $1""",
+        tasks.call_api.kind.name,
+    )
+    assert starts[4] - starts[0] >= timedelta(seconds=1), "five claims must not fit in one window"
+    assert await pool.fetchval("SELECT count(*) FROM work_starts") <= 2  # Later claims remove expired rows.
 
 
 @pytest.mark.slow
@@ -96,7 +103,7 @@ async def test_task_collects_mapped_items_and_cancels_others(settings: Settings,
 async def test_fan_in_of_ten_thousand_follow_ups(settings: Settings, pool: Pool, client: Client) -> None:
     async with worker(settings):
         await (await tasks.fan_out.using(client).aenqueue(10_000)).aresult(120)
-        collector = await pool.fetchval("SELECT id FROM work_items WHERE kind = 'collect'")
+        collector = await pool.fetchval("SELECT id FROM work_items WHERE kind LIKE '%.collect'")
         is_ready = partial(pool.fetchval, "SELECT open_deps = 0 FROM work_items WHERE id = $1", collector)
         await until(is_ready, 400, 0.5)
         assert await client.aresult(collector, 120) == [n * n for n in range(10_000)][::-1]
@@ -106,12 +113,22 @@ async def test_fan_in_of_ten_thousand_follow_ups(settings: Settings, pool: Pool,
 async def test_key_is_released_when_its_item_ends(client: Client) -> None:
     unique = tasks.square.using(client, key="k", release_key=True)
     first = await unique.aenqueue(1)
-    assert await unique.aenqueue(1) == first
+    again = await unique.aenqueue(1)
+    assert (again, first.is_new, again.is_new) == (first, True, False)
 
     assert await first.acancel()
 
     assert await tasks.square.using(client, key="k").aenqueue(1) == first
     assert await unique.aenqueue(2) != first
+
+
+@pytest.mark.slow
+async def test_debounced_calls_run_once_with_the_latest_arguments(settings: Settings, client: Client) -> None:
+    first = await tasks.square.using(client, key="k", debounce=timedelta(days=1)).aenqueue(2)
+    latest = await tasks.square.using(client, key="k", debounce=timedelta(0)).aenqueue(3)
+    nested = await tasks.debounce_twice.using(client).aenqueue()
+    async with worker(settings):
+        assert (latest, await first.aresult(60), await nested.aresult(60)) == (first, 9, [True, False])
 
 
 async def test_sql_enqueue_is_part_of_the_transaction(

@@ -1,7 +1,7 @@
 """Tasks that run on a schedule or for events."""
 
 import json
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -14,6 +14,7 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.settings import Settings
 from runlane.work import triggers
 from runlane.work.applications import mark_stopped, register_kinds
+from runlane.work.registry import load_kinds
 from runlane_sdk import (
     Payload,
     WorkKind,
@@ -88,7 +89,9 @@ async def test_schedule_follows_the_latest_code(
         ({"cron": "61 * * * *"}, "Invalid minute"),
         ({"cron": "@daily", "time_zone": "Mars"}, "Unknown time zone"),
         ({"on": ("finding.new",)}, "vulnerability.detected"),
-        ({"on": ("work_item.done",)}, "Use one of"),
+        ({"on": ("work_item.done",)}, "use one of"),
+        ({"on": ("paid",)}, "emitted:NAME"),
+        ({"on": ("emitted:Paid!",)}, "emitted:NAME"),
     ],
 )
 def test_impossible_trigger_is_refused(change: dict[str, object], message: str) -> None:
@@ -146,3 +149,84 @@ async def test_each_matching_event_becomes_one_item_in_its_workspace(
     ]
     event = vars(notify.kind.parse(json.dumps(rows[0]["payload"])))["arg_event"]
     assert (type(event), type(event.asset_id), event.severity) == (VulnerabilityDetected, UUID, "high")
+
+
+async def start(pool: Pool, worker: str, **changes: object) -> None:
+    """Register a live worker with a version of `notify`."""
+    async with pool.acquire() as conn, conn.transaction():
+        await register_kinds(conn, [notify.kind.spec.model_copy(update=changes)], worker)
+
+
+async def stop(pool: Pool, worker: str, ago: timedelta = timedelta(0)) -> None:
+    await pool.execute(
+        "UPDATE work_kinds SET live_until = now() - $2::interval WHERE worker = $1", worker, ago
+    )
+
+
+async def publish(pool: Pool, *envelopes: Envelope) -> int:
+    """Hand events to the tasks, and return the number of items that have not been cancelled."""
+    time = datetime.now(UTC) + timedelta(hours=1)
+    async with pool.acquire() as conn, conn.transaction():
+        await triggers.enqueue_for_events(conn, [triggers.TaskEvent(e, time, (e.type,)) for e in envelopes])
+    return int(await pool.fetchval("SELECT count(*) FROM work_items WHERE status <> 'cancelled'"))
+
+
+BOTH = ("vulnerability.detected", "work_item.failed")
+
+
+@pytest.mark.parametrize("stopped", [(), ("new",), ("new", "old", "restarted")])
+async def test_events_of_all_versions_start_one_item_each(
+    pool: Pool, workspace_id: UUID, stopped: tuple[str, ...]
+) -> None:
+    await start(pool, "old")
+    await start(pool, "new", on=BOTH)
+    await start(pool, "restarted")
+    for worker in stopped:
+        await stop(pool, worker)
+
+    assert await publish(pool, detected(workspace_id), failed(workspace_id, KIND)) == 2
+
+
+async def test_rollback_ends_a_subscription_and_cancels_the_items_kept_for_its_return(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    await start(pool, "new", on=BOTH)
+    await publish(pool, failed(workspace_id, KIND))
+    await pool.execute("UPDATE work_items SET created_at = now() - interval '1 hour'")
+    await stop(pool, "new", timedelta(minutes=11))
+    assert await publish(pool, detected(workspace_id), failed(workspace_id, KIND)) == 3
+
+    await start(pool, "old")
+
+    assert await publish(pool, failed(workspace_id, KIND)) == 2
+
+
+async def test_schedules_of_all_live_versions_apply(pool: Pool, workspace_id: UUID) -> None:
+    for worker, cron in (("old", None), ("new", "0 6 * * *"), ("newer", "0 6,7 * * *"), ("restarted", None)):
+        await start(pool, worker, cron=cron, on=())
+    await pool.execute(
+        "UPDATE work_kinds SET triggered_since = '2020-01-01Z' WHERE triggered_since > '2021-01-01Z'"
+    )
+    counts = []
+    for now in ("01T06:00", "01T07:00", "02T06:00", "02T07:00"):
+        counts.append(await tick(pool, now))
+        await QueueHarness(pool, workspace_id).cancel(
+            *await pool.fetchval("SELECT array_agg(id) FROM work_items")
+        )
+        if now == "01T07:00":
+            await stop(pool, "newer")
+
+    assert counts == [1, 1, 1, 0]
+
+
+async def test_restart_of_an_old_worker_changes_no_option(pool: Pool) -> None:
+    old = {"rate": "100/hour", "concurrency": 5}
+    await start(pool, "old", **old)
+    await start(pool, "new", queue="urgent", priority=9, concurrency=1, rate="1/second", max_attempts=1)
+    await stop(pool, "old")
+    await start(pool, "restarted", **old)
+
+    async with pool.acquire() as conn:
+        kind = (await load_kinds(conn))[notify.kind.name]
+    options = kind.queue, kind.priority, kind.concurrency, kind.rate, kind.max_attempts
+    assert options == ("urgent", 9, 1, "100/hour", 1)

@@ -45,3 +45,10 @@ def call_api() -> int:
 async def change_mind() -> tuple[bool, bool, str]:
     item = await square.using(delay=timedelta(days=1)).aenqueue(1)
     return await item.acancel(), item.cancel(), await item.astatus()
+
+
+@task
+def debounce_twice() -> list[bool]:
+    later = square.using(key="later", debounce=timedelta(days=1))
+    later.follow_up(3)
+    return [later.enqueue(n).is_new for n in (1, 2)]

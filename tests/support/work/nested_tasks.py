@@ -39,7 +39,7 @@ async def ask_async() -> UUID:
 def ask(how: str) -> UUID:
     if how == "client":
         with Client() as own:
-            return UUID(own.enqueue("where", after=[where.enqueue()]).result())
+            return UUID(own.enqueue(where.kind.name, after=[where.enqueue()]).result())
     if how == "impatient":
         vars(client)["MAX_WAIT_FOR_START_S"] = 0
     if how in ("direct", "impatient"):

@@ -100,12 +100,19 @@ def _wait(log: str, how: str = "sleep") -> None:
 
 
 wait = task(name="wait")(_wait)
+wait_once = task(name="wait_once", max_attempts=1)(_wait)
 wait_briefly = task(name="wait_briefly", timeout=timedelta(seconds=2))(_wait)
 
 
 @task
 async def wait_in_thread(log: str) -> None:
     await asyncio.to_thread(_wait, log)
+
+
+@task
+def give_up(log: str) -> None:
+    with suppress(asyncio.CancelledError):
+        _wait(log)
 
 
 @task

@@ -1,9 +1,10 @@
 """A harness for executors that run scripted handlers in real processes."""
 
 import asyncio
+import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -46,6 +47,27 @@ async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[N
         await running
 
 
+@asynccontextmanager
+async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a queue worker as a subprocess, through the CLI."""
+    environment = {
+        "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
+        "RUNLANE_STATE_DIR": str(settings.state_dir),
+        "RUNLANE_WORK_SLOTS": "3",
+        "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
+        "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
+    } | {f"RUNLANE_{name.upper()}": str(value) for name, value in APP.items()}
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
+    )
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
 def program_of(module: ModuleType) -> Program:
     """Describe a module of test handlers as an application, without starting a process."""
     kinds = tuple(each.kind for each in find_handlers([module.__name__]).values())
@@ -75,7 +97,12 @@ class RunnerHarness:
         """The file that blocking handlers wait for. Create it to release them."""
         return self.folder / "gate"
 
+    def qualify(self, kind: str) -> str:
+        """Return the name of the program's task with this function name, or else `kind` itself."""
+        return next((each.name for each in self.program.kinds if each.name.endswith(f".{kind}")), kind)
+
     async def enqueue(self, do: str, kind: str = "script", **changes: Any) -> UUID:
+        kind = self.qualify(kind)
         known = next((each for each in self.program.kinds if each.name == kind), self.program.kinds[0])
         payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
         values: dict[str, Any] = {

@@ -2,7 +2,7 @@
 
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
@@ -97,7 +97,7 @@ def echo_task(annotation: Any) -> Any:
         return value
 
     echo.__annotations__ = {"value": annotation, "return": annotation}
-    return task(echo)
+    return task(name="echo")(echo)
 
 
 @pytest.mark.parametrize(("annotation", "value"), UNCHANGED)
@@ -130,7 +130,7 @@ def test_result_that_would_change_is_refused(annotation: Any, value: object) -> 
 
     produce.__annotations__["return"] = annotation
     with pytest.raises(InvalidInput) as refused:
-        task(produce).enqueue()
+        task(name="produce")(produce).enqueue()
     assert refused.value.code == "work.result"
 
 
@@ -189,3 +189,9 @@ def test_new_field_of_a_nested_model_is_dropped_only_on_request(
             kind.parse(text)
     else:
         assert kind.parse(text).model_dump() == {"readers": [received]}
+
+
+@pytest.mark.parametrize("value", [SECRET, datetime(2026, 1, 1, tzinfo=UTC), {1: "a"}, (1, 2), b"raw", {"a"}])
+def test_event_data_that_would_change_is_refused(value: object) -> None:
+    with pytest.raises(InvalidInput, match="The event would change"):
+        task(name="a")(lambda: current_context().emit("paid", {"value": value})).enqueue()

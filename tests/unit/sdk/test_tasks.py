@@ -52,7 +52,7 @@ def test_arguments_and_results_keep_their_types(runlane_queue: InlineQueue) -> N
 
 
 def test_result_of_the_wrong_type_is_explained(runlane_queue: InlineQueue) -> None:
-    @task
+    @task(name="mistyped")
     def mistyped(value: Any) -> int:
         return value  # type: ignore[no-any-return]
 
@@ -61,7 +61,7 @@ def test_result_of_the_wrong_type_is_explained(runlane_queue: InlineQueue) -> No
 
 
 def test_threads_of_a_task_share_its_context(runlane_queue: InlineQueue) -> None:
-    @task
+    @task(name="fan_out")
     def fan_out() -> None:
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda _: current_context().use(pages=1), range(100)))
@@ -95,13 +95,13 @@ def test_worker_functions_can_be_stubbed(runlane_queue: InlineQueue) -> None:
 
 def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     page = (ROOT / "docs/guides/work-queue.md").read_text()
-    names: dict[str, Any] = {}
+    names: dict[str, Any] = {"__name__": "shop"}
     exec("".join(re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)), names)  # noqa: S102
 
     names["bill"].enqueue("ada", 5)
 
     (attempt,) = runlane_queue.attempts
-    assert attempt.follow_ups == [("send_letter", {"to": "ada"})]
+    assert attempt.follow_ups == [("shop.send_letter", {"to": "ada"})]
     assert attempt.events == [("invoice.created", {"customer": "ada"})]
     assert attempt.writes[0][1][1:] == ["ada", 5]
 
@@ -121,11 +121,11 @@ class Note(BaseModel, extra="ignore"):
 
 
 def test_open_payload_rejects_a_field_that_a_nested_model_would_drop() -> None:
-    @task
+    @task(name="variadic")
     def variadic(**orders: Order) -> None: ...
-    @task
+    @task(name="lenient")
     def lenient(note: Note) -> None: ...
-    @task(on="job.failed")
+    @task(name="subscriber", on="job.failed")
     def subscriber(event: Order, order: Order | None = None) -> None: ...
 
     order = {"day": "2026-01-01"}
@@ -188,9 +188,9 @@ def test_unusable_functions_are_rejected() -> None:
 def test_kind_with_two_handlers_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "shop", shop := ModuleType("shop"))
     vars(shop).update(first=echo, alias=[echo])
-    assert find_handlers(["shop", "shop"]) == {"echo": echo}
+    assert find_handlers(["shop", "shop"]) == {f"{__name__}.echo": echo}
 
-    vars(shop).update(second=task(name="echo")(lambda: None))
+    vars(shop).update(second=task(name=echo.kind.name)(lambda: None))
     with pytest.raises(InvalidInput, match=r"shop\.alias and shop\.second"):
         find_handlers(["shop"])
 

@@ -85,10 +85,10 @@ def test_kind_can_disable_retries() -> None:
     ("field", "value"),
     [
         ("name", ""),
-        ("name", "Render"),
+        ("name", "render-doc"),
         ("name", "render doc"),
         ("name", "render_doc\n"),
-        ("name", "a" * 65),
+        ("name", "a" * 201),
         ("name", 7),
         ("payload", OpenPayload),
         ("payload", NotAPayload),
