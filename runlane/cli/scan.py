@@ -84,12 +84,12 @@ def exit_code(report: Json, fail_on: Sequence[str], *, allow_incomplete: bool = 
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     verdicts = [
-        each["verdict"]
+        "possible" if "possible" in each.get("tags", ()) else each["verdict"]
         for each in get_field(report, "findings", list[Json])
         if each["severity"] in fail_on or ("exploited" in fail_on and each["is_exploited"])
     ]
     if ignored := 0 if "possible" in fail_on else verdicts.count("possible"):
-        note(f"Possible exposures that --fail-on ignores: {ignored}. Add ',possible' to count them.")
+        note(f"Possible findings that --fail-on ignores: {ignored}. Add ',possible' to count them.")
     if matches := len(verdicts) - ignored:
         note(f"Findings that match --fail-on ({', '.join(fail_on)}): {matches}.")
         return ExitCode.CHECK_FAILED

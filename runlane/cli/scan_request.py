@@ -282,7 +282,7 @@ def _parse_fail_on(text: str) -> list[str]:
     if words == {"possible"} or not words <= {*names, "exploited", "possible"}:
         raise _usage(
             f"Invalid --fail-on {text!r}. Use one or more of: {', '.join(names)}, exploited. "
-            "Add ',possible' to include possible exposures."
+            "Add ',possible' to include possible findings."
         )
     lowest = min(map(names.index, words.intersection(names)), default=len(names))
     return [*names[lowest:], *sorted(words.difference(names))]

@@ -6,6 +6,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
@@ -23,6 +24,7 @@ from runlane.probes.tls import TlsSession
 from runlane.probes.web import TIME_BUDGET
 from runlane.tools import TOOLS
 from runlane.tools.checks.model import Check, search
+from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS
 
@@ -35,6 +37,7 @@ _WEAK_SUITES: Final = {
 }
 """The cipher suites that each check offers. Source: IANA's TLS parameters."""
 _FINAL_LINE: Final = re.compile(rb"^(?:\d{3}[ \r]|\+OK|-ERR|\* (?:OK|BAD|BYE)|a ).*\n", re.MULTILINE)
+_HTTP_HEAD: Final = re.compile(rb"\AHTTP/1\.\d \d{3}.*?\n\r?\n", re.DOTALL)
 _TEMPORARY_ERROR: Final = re.compile(rb"4\d\d[ -]|\* BYE|-ERR max")
 _STARTTLS: Final = {
     "smtp": ((b"EHLO runlane.invalid\r\n", b"250"), (b"STARTTLS\r\n", b"220")),
@@ -215,10 +218,29 @@ class _ServiceChecker:
                 self.has_responded = True
                 if is_offered:
                     handshake = replace(await TlsClient(sock, self._host).handshake(), is_tls=True)
-        if handshake.is_tls:
+        if handshake.is_tls and not await self._is_plain_site(handshake.session):
             await self._check_tls(handshake)
         elif self.has_responded:
             self.ruled_out |= self._tls_checks
+
+    async def _is_plain_site(self, session: TlsSession | None) -> bool:
+        """Return whether the site uses plain HTTP, and TLS only reaches a proxy's default certificate."""
+        port = self._endpoint[1]
+        if session is None or port == 443 or self._service != "http":
+            return False
+        if port != 80 and not check_certificate(session, self._host, datetime.now(UTC)).get(
+            "tls-name-mismatch"
+        ):
+            return False
+        request = f"GET / HTTP/1.1\r\nHost: {format_endpoint(self._host, port)}\r\nConnection: close\r\n\r\n"
+        with suppress(OSError), await self._egress.connect(*self._endpoint) as sock:
+            head = await _request(sock, request.encode(), _HTTP_HEAD)
+            is_served = (
+                head[9:12] < b"400" or head[9:12] in (b"401", b"403") or (port == 80 and head[9:12] != b"400")
+            )
+            self.has_responded = True
+            return is_served and not re.search(rb"(?im)^location: *https://[^/\s]+:%d\b" % port, head)
+        return False
 
     async def _upgrade(self, sock: socket.socket) -> bool:
         """Read the service's greeting, request STARTTLS and return whether the service agreed."""

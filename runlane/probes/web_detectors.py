@@ -8,6 +8,12 @@ from runlane.probes.responses import WebResponse, resolve_link
 from runlane.tools.checks.model import HttpRule, format_evidence, search
 from runlane.tools.urls import Url
 
+# These read the body, because servers often give an unknown file the content type of HTML.
+_JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
+_PAGE_START: Final = re.compile(
+    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?:<\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
+    rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|p)\b"
+)
 _GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
 """A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
 _ENV_STATEMENT: Final = re.compile(
@@ -18,7 +24,7 @@ _ENV_STATEMENT: Final = re.compile(
 """An assignment, whose value may span lines, or else the rest of a line."""
 _PEM_BODY: Final = re.compile(r"-----\n[\w+/=\n]*+-----END")
 _LISTING_TITLE: Final = re.compile(
-    r"(?:(?:Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory|\S+ -) )?\[?(/.*?)\]?",
+    r"(?:(Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory) |\S+ - )?\[?(/.*?)\]?",
     re.IGNORECASE,
 )
 """The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express, IIS, Caddy and rclone."""
@@ -39,12 +45,15 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
         return None
     if rule.detector:
         return _DETECTORS[rule.detector](response)
+    is_json, is_page = _JSON_START.match(response.body), _PAGE_START.match(response.body)
+    if (rule.format == "json" and not is_json) or (rule.format == "file" and is_page):
+        return None
     conditions = [(pattern, response.body) for pattern in rule.match]
     if rule.match_headers:
         conditions.append((rule.match_headers, _format_headers(response)))
     groups: dict[str, bytes] = {}
     for pattern, data in conditions:
-        if (found := search(pattern, data)) is None:
+        if (found := search(pattern, data, rule.ignore)) is None:
             return None
         groups |= found
     if search(rule.absent, response.body) is not None:
@@ -106,7 +115,9 @@ def find_listing(response: WebResponse) -> str | None:
         return f"Index of {response.url.path}: {', '.join(entries)}" if entries else None
     page = response.page
     match = _LISTING_TITLE.fullmatch(page.title or "")
-    if match is None or not unquote(response.url.path).endswith(unquote(match[1]).rstrip("/") + "/"):
+    if match is None or not unquote(response.url.path).endswith(unquote(match[2]).rstrip("/") + "/"):
+        return None
+    if not match[1] and not re.search("(?i)<(pre|table)", response.text):  # Any site can name its path.
         return None
     references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
     del references[_LISTING_SAMPLE:]

@@ -6,6 +6,7 @@ attempts are intrusive.
 """
 
 import base64
+import re
 import secrets
 import sys
 from contextlib import suppress
@@ -28,10 +29,10 @@ from runlane.probes.web_detectors import find_match, shows_product
 from runlane.probes.webcrawl import Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
-from runlane.tools.checks.model import Check, HttpRule
+from runlane.tools.checks.model import Check, HttpRule, search
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import MAX_KNOWN_FINDINGS
-from runlane.tools.urls import Url, parse_url
+from runlane.tools.urls import MASK, Url, parse_url
 
 DEFAULT_DIRECTORIES: Final = 50
 MAX_DIRECTORIES: Final = 500
@@ -72,6 +73,8 @@ class _Checker:
         self._directories: set[str] = set()
         self._products: dict[tuple[Check, str], None] = {}
         """The top-level directories whose pages mention a check's product, in the order found."""
+        self._links: list[Url] | None = None
+        """The site's links, once a recheck has needed them."""
         self._index: WebResponse | None = None
         """The response for the directory that is being checked."""
         self._front_page: WebResponse | None = None
@@ -166,13 +169,32 @@ class _Checker:
 
     async def _recheck(self, check: Check, url: Url) -> bool:
         if check in self._page_rules:
+            url = await self._find_unmasked(url) or url
             page = await self._get(url, max_body=MAX_SCRIPT_BYTES)
+            if page is not None and MASK in str(url) and page.status not in (404, 410):
+                # Without its token, the URL can confirm the finding, but not refute it.
+                return bool(await self._report(check, page))
             return page is not None and await self._report(check, page) is not None
         for path in self._rules[check].paths:
             directory = url.path.removesuffix(self._locate("/", path).path) + "/"
             if self._locate(directory, path).path == url.path:
                 return await self._try_path(check, directory, path) is not None
         return False
+
+    async def _find_unmasked(self, url: Url) -> Url | None:
+        """Return the site's current link to a stored URL whose token is masked, or None if there is none."""
+        if MASK not in str(url):
+            return None
+        if self._links is None:
+            links = self._links = []
+
+            async def collect(link: Link, response: WebResponse | None) -> None:
+                if response is not None:
+                    links.append(link.url)
+
+            await Crawler(self._client, self._job.options, collect).run()
+        path = "^{}$".format(".*".join(map(re.escape, url.path.split(MASK))))
+        return next((link for link in self._links if search(path, link.path.encode()) is not None), None)
 
     async def _check_subdirectories(self) -> None:
         limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
@@ -262,13 +284,11 @@ class _Checker:
         if rule.detector == "headers" and response.error and not response.body:
             return None  # The missing headers may have been cut off.
         if find_match(rule, response):
-            if path != "/" and response.status == 200:
+            # A product's front page is exempt, because a single-page application shows it on any path.
+            if (path != "/" or rule.scope == "directories") and response.status == 200:
                 # If a random path matches too, the server has a catch-all page. The request has no body,
                 # because a GraphQL or RPC server may answer a query on any path.
-                parent = url.path.removesuffix(self._locate("/", path).path)
-                control = await self._get(
-                    replace(url, path=f"{parent}/{secrets.token_hex(12)}", query=""), replace(rule, body="")
-                )
+                control = await self._get(_choose_control(url, path), replace(rule, body=""))
                 if control is not None and find_match(rule, control):
                     return False
             if "CWE-306" in check.cwe and self._job.options.headers():
@@ -396,6 +416,15 @@ class _Checker:
 
     def _note(self, problem: Inconclusive | None) -> None:
         self._problem = self._problem or problem
+
+
+def _choose_control(url: Url, path: str) -> Url:
+    """Return a random URL beside a check's `path` and of the same form, so that it is routed alike."""
+    name = secrets.token_hex(12)
+    if path.partition("?")[0] == "/":
+        return replace(url, path=url.path + name + ("" if url.query else "/"), query="")
+    similar = re.sub(r"/(\.?)[^/]+?(\.\w+|/)?$", rf"/\g<1>{name}\2", url.path)
+    return replace(url, path=similar, query="")
 
 
 if __name__ == "__main__":

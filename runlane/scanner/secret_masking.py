@@ -15,6 +15,7 @@ import orjson
 
 from runlane.protocol import AttemptResult
 from runlane.tools.outcomes import sum_rejections
+from runlane.tools.redaction import redact_record, redact_urls, redact_value
 
 MASK: Final = "***"
 MIN_FRAGMENT_CHARS: Final = 8
@@ -54,8 +55,16 @@ class SecretMasker:
         return self._mask_fragments(text) if self._fragments else text
 
     def mask_result(self, result: AttemptResult) -> AttemptResult:
-        if not self._texts:
-            return result
+        """Mask the batch's secrets, and then the cookies and tokens of the scanned sites."""
+        result = self._mask_secrets(result) if self._texts else result
+        return replace(
+            result,
+            error=result.error and redact_urls(result.error),
+            records=tuple(map(redact_record, result.records)),
+            coverage={key: redact_value(item, key) for key, item in result.coverage.items()},
+        )
+
+    def _mask_secrets(self, result: AttemptResult) -> AttemptResult:
         return replace(
             result,
             error=None if result.error is None else self.mask_text(result.error),

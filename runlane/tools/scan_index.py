@@ -18,6 +18,7 @@ import orjson
 from runlane.core.errors import TooLarge
 from runlane.core.offload import LimitExceeded, run_in_child
 from runlane.tools.records import Category, parse_sent_url
+from runlane.tools.redaction import redact_record
 from runlane.tools.scan_files import MAX_RECORDS, ScanFormat, read_scan_file
 
 PARSE_CPU_LIMIT_S: Final = 60.0
@@ -90,7 +91,7 @@ def _build_index(source: Path, scan_format: ScanFormat | None, records_path: Pat
     entries, offset = [], 0
     with records_path.open("wb") as records:
         for entry in file.entries:
-            size = 0 if entry.record is None else records.write(orjson.dumps(entry.record))
+            size = 0 if entry.record is None else records.write(redact_record(orjson.dumps(entry.record)))
             host, address = sys.intern(entry.host), entry.address and sys.intern(entry.address)
             entries.append(IndexEntry(entry.category, host, entry.observed_at, address, offset, size))
             if (offset := offset + size) > MAX_RECORDS_BYTES:

@@ -15,6 +15,9 @@ from runlane.tools.portlists import MAX_PORT
 MAX_URL_LENGTH: Final = 4096
 """Maximum length of a URL, both before and after normalization."""
 
+MASK: Final = "***"
+"""Stands for a credential in a stored URL."""
+
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 _CONTROL: Final = re.compile(r"[\x00-\x20\x7f]")

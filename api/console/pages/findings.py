@@ -51,7 +51,7 @@ def _title(finding: Finding) -> str:
 
 def _flags(finding: Finding) -> list[Status]:
     flags = {"exploited": finding.is_exploited, "overdue": finding.is_overdue}
-    flags |= {name: finding.verdict == name for name in ("possible", "disputed")}
+    flags |= {name: name in (finding.verdict, *finding.tags) for name in ("possible", "disputed")}
     return [Status(name) for name, is_set in flags.items() if is_set]
 
 

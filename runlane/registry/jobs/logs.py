@@ -17,6 +17,7 @@ from runlane.db.tables import job_attempts, jobs
 from runlane.events import scrub_text
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
+from runlane.tools.redaction import redact_urls
 
 _MAX_PAYLOAD_BYTES: Final = 7_000
 """The maximum size of one notification. PostgreSQL limits a NOTIFY payload to less than 8,000 bytes."""
@@ -81,7 +82,7 @@ def _build_payloads(source: LogSource, first: int, lines: Sequence[str]) -> list
     group: list[str] = []
     begin, size = first, 0
     for number, line in enumerate(lines, first):
-        truncated = _truncate(scrub_text(clean_text(line)))
+        truncated = _truncate(redact_urls(scrub_text(clean_text(line))))
         line_bytes = len(orjson.dumps(truncated)) + 1
         if group and size + line_bytes > _MAX_PAYLOAD_BYTES:
             payloads.append(_encode_payload(source, begin, group))

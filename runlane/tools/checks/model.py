@@ -46,8 +46,12 @@ class HttpRule(_Section):
     headers: Mapping[str, str] = field(default_factory=dict)
     body: str = ""
     status: Sequence[int] = (200,)
+    format: Literal["json", "file"] | None = None
+    """The body's format, so that a page that quotes a pattern is no match. A file is anything but HTML."""
     match: Sequence[str] = ()
     """Patterns that must all occur in the body."""
+    ignore: str | None = None
+    """Occurrences of `match` that contain this pattern, such as placeholders, do not count."""
     match_headers: str | None = None
     absent: str | None = None
     detector: Literal["env", "git", "listing", "headers"] | None = None
@@ -78,6 +82,8 @@ class Check(_Section):
     """The replacements for `{{value}}`, which are tried in order until one matches."""
     default_login: bool = False
     """Whether the check sends a vendor's default password, which needs the option `default_logins`."""
+    possible: bool = False
+    """Whether a match is only a hint, like a `possible` exposure. Its findings get the tag `possible`."""
     plaintext_only: bool = False
     """Whether a TCP service passes the check by using TLS."""
     nmap: Sequence[str] = ()
@@ -107,7 +113,7 @@ class Check(_Section):
     def compile_patterns(self) -> None:
         """Raise `ValueError` if a pattern is unusable. Never call this in a process that workspaces share."""
         if rule := self.http:
-            for pattern in (*rule.match, rule.match_headers, rule.absent, rule.product):
+            for pattern in (*rule.match, rule.ignore, rule.match_headers, rule.absent, rule.product):
                 compile_pattern(pattern or "")
         for exchange in [self.udp] if self.udp else self.tcp:
             compile_pattern(exchange.denied or "")
@@ -125,6 +131,7 @@ class Check(_Section):
             "remediation": self.remediation,
             "references": list(self.references),
             "cwe": list(self.cwe),
+            **({"tags": ["possible"]} if self.possible else {}),
             **location,
         }
 
@@ -145,9 +152,10 @@ def compile_pattern(pattern: str) -> re.Pattern[bytes]:
         raise ValueError(f"Pattern {pattern!r:.80} is not valid RE2 syntax: {reason}") from error
 
 
-def search(pattern: str | None, data: bytes) -> dict[str, bytes] | None:
-    """Return the named groups of the first match, or None if there is no match or no pattern."""
-    match = compile_pattern(pattern).search(data) if pattern is not None else None
+def search(pattern: str | None, data: bytes, ignore: str | None = None) -> dict[str, bytes] | None:
+    """Return the named groups of the first match that lacks `ignore`, or None if there is none."""
+    matches = compile_pattern(pattern).finditer(data) if pattern is not None else ()
+    match = next((each for each in matches if not (ignore and compile_pattern(ignore).search(each[0]))), None)
     if match is None:
         return None
     groups = cast("dict[bytes, bytes | None]", match.groupdict())

@@ -8,4 +8,5 @@ tested_with: Airflow
 http:
   paths: ['/api/v1/dags?limit=1', '/api/v2/dags?limit=1']
   product: airflow
+  format: json
   match: ['"dags"', '"total_entries"']

@@ -9,4 +9,5 @@ tested_with: Alertmanager
 http:
   paths: [/api/v2/status]
   product: alertmanager
+  format: json
   match: ['"versionInfo"', '"cluster"']

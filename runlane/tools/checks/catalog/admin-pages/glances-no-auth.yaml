@@ -9,4 +9,5 @@ tested_with: Glances
 http:
   paths: [/api/4/system, /api/3/system]
   product: glances
+  format: json
   match: ['"os_name"', '"hr_name"']

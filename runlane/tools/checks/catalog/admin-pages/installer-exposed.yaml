@@ -8,4 +8,4 @@ tested_with: WordPress
 http:
   paths: [/]
   match:
-    - '<title>\s*(?P<evidence>WordPress &rsaquo; (Installation|Setup Configuration)|Installation - +(Gitea|Forgejo|Gogs)|Choose language \| Drupal|Joomla[^<]*Installer|Matomo[^<]*Installation)|name="adminlogin"'
+    - '<title>\s*(?P<evidence>WordPress &rsaquo; (Installation|Setup Configuration)|Installation - +(Gitea|Forgejo|Gogs)|Choose language \| Drupal|Joomla\S* (Web )?Installer|Matomo[^<]{0,20}(&rsaquo;|›) Installation)|name="adminlogin".*name="adminpass"'

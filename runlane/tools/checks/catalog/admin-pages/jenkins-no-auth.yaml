@@ -9,4 +9,5 @@ nuclei: [unauthenticated-jenkins]
 http:
   paths: ['/api/json?tree=mode']
   product: jenkins
+  format: json
   match: ['"_class":"hudson\.model\.Hudson"']

@@ -10,3 +10,4 @@ http:
   paths: [/script]
   product: jenkins
   match: ['println\(Jenkins\.instance']
+  match_headers: x-jenkins

@@ -8,4 +8,5 @@ ports: [5601]
 http:
   paths: ['/api/saved_objects/_find?type=config']
   product: 'kibana|opensearch|elastic'
+  format: json
   match: ['"saved_objects"']

@@ -8,4 +8,5 @@ tested_with: llama.cpp
 http:
   paths: [/props]
   product: llama
+  format: json
   match: ['"default_generation_settings"']

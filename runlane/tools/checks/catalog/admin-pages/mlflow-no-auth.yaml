@@ -11,4 +11,5 @@ http:
   product: mlflow
   headers:
     Host: '{{address}}'
+  format: json
   match: ['"artifact_location"']

@@ -9,4 +9,5 @@ tested_with: Monit
 http:
   paths: ['/_status?format=xml']
   product: '\bmonit\b'
+  format: file
   match: ['<monit[ >].*<server>']

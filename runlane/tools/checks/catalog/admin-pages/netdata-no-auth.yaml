@@ -9,4 +9,5 @@ tested_with: Netdata
 http:
   paths: [/api/v1/info]
   product: netdata
+  format: json
   match: ['"mirrored_hosts"']

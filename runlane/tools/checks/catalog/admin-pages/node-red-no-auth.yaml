@@ -9,4 +9,5 @@ tested_with: Node-RED
 http:
   paths: [/settings]
   product: node-red
+  format: json
   match: ['"httpNodeRoot"']

@@ -10,4 +10,5 @@ tested_with: Prometheus
 http:
   paths: [/api/v1/status/flags]
   product: 'prometheus|thanos'
+  format: json
   match: ['"status":"success"', '"query\.timeout"']

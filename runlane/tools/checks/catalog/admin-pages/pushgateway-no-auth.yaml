@@ -9,4 +9,5 @@ tested_with: Pushgateway
 http:
   paths: [/api/v1/status]
   product: pushgateway
+  format: json
   match: ['"persistence\.file"']

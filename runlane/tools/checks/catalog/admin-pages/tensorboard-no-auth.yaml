@@ -9,4 +9,5 @@ tested_with: TensorBoard
 http:
   paths: [/data/environment]
   product: tensorboard
+  format: json
   match: ['"data_location"']

@@ -9,4 +9,5 @@ tested_with: NATS
 http:
   paths: [/varz]
   product: nats
+  format: json
   match: ['"server_id"', '"max_payload"']

@@ -8,4 +8,5 @@ ports: [4151]
 http:
   paths: ['/stats?format=json']
   product: nsq
+  format: json
   match: ['"health"', '"topics"', '"start_time"']

@@ -8,4 +8,5 @@ ports: [4194]
 http:
   paths: [/api/v1.3/machine]
   product: cadvisor
+  format: json
   match: ['"num_cores"', '"machine_id"']

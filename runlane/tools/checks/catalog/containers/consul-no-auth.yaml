@@ -9,4 +9,5 @@ tested_with: Consul
 http:
   paths: [/v1/agent/self]
   product: '\bconsul\b'
+  format: json
   match: ['"Datacenter"', '"NodeName"']

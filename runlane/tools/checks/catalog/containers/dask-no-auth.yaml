@@ -9,4 +9,5 @@ tested_with: Dask
 http:
   paths: [/json/identity.json]
   product: dask
+  format: json
   match: ['"type":\s*"Scheduler"']

@@ -11,4 +11,5 @@ tested_with: Docker
 http:
   paths: [/version]
   product: docker
+  format: json
   match: ['"ApiVersion"', '"KernelVersion"']

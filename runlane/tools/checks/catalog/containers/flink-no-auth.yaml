@@ -9,4 +9,5 @@ tested_with: Flink
 http:
   paths: [/overview]
   product: flink
+  format: json
   match: ['"flink-version"']

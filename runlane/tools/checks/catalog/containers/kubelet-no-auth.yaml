@@ -12,4 +12,5 @@ tested_with: Kubelet
 http:
   paths: [/pods]
   product: kubelet
+  format: json
   match: ['"kind":\s*"PodList"']

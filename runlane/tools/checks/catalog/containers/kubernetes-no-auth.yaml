@@ -9,4 +9,5 @@ tested_with: Kubernetes
 http:
   paths: ['/api/v1/namespaces?limit=1']
   product: kubernetes
+  format: json
   match: ['"kind":\s*"NamespaceList"']

@@ -9,4 +9,5 @@ tested_with: Ray
 http:
   paths: [/api/version]
   product: 'ray dashboard'
+  format: json
   match: ['"ray_version"']

@@ -9,4 +9,6 @@ tested_with: Spark
 http:
   paths: [/]
   product: spark
-  match: ['<title>[^<]*Spark (Master at|Worker at|Jobs)']
+  match:
+    - '<title>[^<]*Spark (Master at|Worker at|Jobs)'
+    - 'static/webui\.'

@@ -9,4 +9,5 @@ tested_with: Temporal
 http:
   paths: [/api/v1/namespaces]
   product: temporal
+  format: json
   match: ['"namespaceInfo"']

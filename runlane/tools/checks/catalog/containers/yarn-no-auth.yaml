@@ -9,4 +9,5 @@ tested_with: Hadoop
 http:
   paths: [/ws/v1/cluster/info]
   product: 'hadoop|yarn'
+  format: file
   match: [resourceManagerVersion]

@@ -8,4 +8,5 @@ ports: [8529]
 http:
   paths: [/_api/database]
   product: arangodb
+  format: json
   match: ['"result":\[[^\]]*"_system"']

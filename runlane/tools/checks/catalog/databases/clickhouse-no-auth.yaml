@@ -9,4 +9,5 @@ tested_with: ClickHouse
 http:
   paths: ['/?query=SHOW%20DATABASES%20FORMAT%20JSONEachRow']
   product: clickhouse
+  format: file
   match: ['(?m)^\{"name":"system"\}$']

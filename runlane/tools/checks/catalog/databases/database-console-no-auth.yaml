@@ -8,6 +8,6 @@ tested_with: sqlite-web
 http:
   paths: [/]
   product: 'mongo|redis|rethinkdb|pgweb|sqlite'
-  absent: 'type="password"'
+  absent: 'type="password"|<meta[^>]*(og:|generator)'
   match:
     - '<title>\s*([^<]* - )?(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration Console|pgweb|SQLite Web:[^<]*|phpRedisAdmin)\s*<'

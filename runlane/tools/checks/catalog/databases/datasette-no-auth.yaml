@@ -9,4 +9,5 @@ tested_with: Datasette
 http:
   paths: [/-/databases.json]
   product: datasette
+  format: json
   match: ['"is_mutable"']

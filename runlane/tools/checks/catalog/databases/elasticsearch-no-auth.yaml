@@ -10,4 +10,5 @@ tested_with: OpenSearch
 http:
   paths: [/_cluster/health]
   product: 'elasticsearch|opensearch'
+  format: json
   match: ['"cluster_name"', '"active_shards"']

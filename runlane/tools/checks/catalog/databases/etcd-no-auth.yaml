@@ -12,4 +12,5 @@ http:
   product: etcd
   method: POST
   body: '{"key":"AA==","count_only":true}'
+  format: json
   match: ['"cluster_id"', '"revision"']

@@ -10,4 +10,5 @@ http:
   paths: ['/query?q=SHOW%20DATABASES']
   product: influxdb
   match_headers: x-influxdb-build
+  format: json
   match: ['"name":\s*"databases"']

@@ -9,4 +9,5 @@ tested_with: Meilisearch
 http:
   paths: [/stats]
   product: meilisearch
+  format: json
   match: ['"databaseSize"', '"indexes"']

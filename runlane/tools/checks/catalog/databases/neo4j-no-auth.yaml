@@ -13,4 +13,5 @@ http:
   headers:
     Content-Type: application/json
   body: '{"statements":[]}'
+  format: json
   match: ['"results":\s*\[\s*\]', '"errors":\s*\[\s*\]']

@@ -8,4 +8,5 @@ ports: [6333]
 http:
   paths: [/collections]
   product: qdrant
+  format: json
   match: ['"result":\{"collections":']

@@ -9,4 +9,5 @@ tested_with: Solr
 http:
   paths: ['/solr/admin/cores?wt=json']
   product: solr
+  format: json
   match: ['"responseHeader"', '"initFailures"']

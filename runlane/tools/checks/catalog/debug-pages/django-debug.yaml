@@ -10,4 +10,5 @@ tested_with: Django
 http:
   paths: [/runlane-not-found]
   status: [400, 404, 500]
-  match: ['<code>DEBUG = True</code>']
+  match:
+    - 'because you have\s+<code>DEBUG = True</code>'

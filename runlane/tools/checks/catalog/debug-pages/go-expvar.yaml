@@ -7,4 +7,5 @@ cwe: [CWE-200]
 tested_with: Caddy
 http:
   paths: [/debug/vars]
+  format: json
   match: ['"cmdline":', '"memstats":']

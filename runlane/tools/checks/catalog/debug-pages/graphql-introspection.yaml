@@ -11,4 +11,5 @@ http:
   headers:
     Content-Type: application/json
   body: '{"query":"{__schema{queryType{name}}}"}'
+  format: json
   match: ['"__schema":\s*\{\s*"queryType"']

@@ -8,4 +8,5 @@ ports: [8778]
 tested_with: Jolokia
 http:
   paths: [/jolokia/version, /actuator/jolokia/version]
+  format: json
   match: ['"agent"', '"protocol"']

@@ -7,4 +7,5 @@ cwe: [CWE-489]
 nuclei: [laravel-debug-enabled]
 http:
   paths: [/_ignition/health-check]
+  format: json
   match: ['"can_execute_commands"']

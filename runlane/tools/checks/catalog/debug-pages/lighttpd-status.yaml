@@ -7,4 +7,5 @@ cwe: [CWE-200]
 tested_with: lighttpd
 http:
   paths: [/server-status, /server-config]
-  match: ['<h1>Server-Status|Server-Features']
+  match:
+    - '<h1>Server-Status|<th[^>]*>Server-Features'

@@ -9,4 +9,5 @@ nuclei: [prometheus-metrics]
 tested_with: Alertmanager
 http:
   paths: [/metrics]
+  format: file
   match: ['(?m)^# TYPE (?P<evidence>\w+) (counter|gauge|summary|histogram|untyped)$']

@@ -8,4 +8,6 @@ nuclei: [phpinfo-files]
 tested_with: Apache
 http:
   paths: [/, /phpinfo.php, /info.php, /test.php, /i.php]
-  match: ['<title>(?P<evidence>PHP \S+)?( - )?phpinfo\(\)</title>']
+  match:
+    - '<title>(?P<evidence>PHP \S+)?( - )?phpinfo\(\)</title>'
+    - '<td class="e">'

@@ -8,4 +8,6 @@ nuclei: [springboot-env]
 tested_with: Spring Boot
 http:
   paths: [/actuator/env, /env]
-  match: ['"activeProfiles"|"systemProperties"']
+  format: json
+  match:
+    - '"propertySources"|"systemProperties"'

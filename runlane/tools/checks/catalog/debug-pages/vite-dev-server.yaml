@@ -9,4 +9,5 @@ tested_with: Vite
 http:
   paths: ['/@vite/client']
   product: '@vite'
+  format: file
   match: ['\[vite\] connect']

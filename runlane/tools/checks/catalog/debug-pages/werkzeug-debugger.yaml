@@ -9,4 +9,5 @@ nuclei: [werkzeug-debugger-detect]
 tested_with: Flask
 http:
   paths: ['/?__debugger__=yes&cmd=resource&f=debugger.js']
+  format: file
   match: ['\bEVALEX\b']

@@ -6,6 +6,8 @@ description: >-
 remediation: Require a login for the API.
 cwe: [CWE-306]
 tested_with: nginx
+possible: true
 http:
   paths: [/users, /api/users, /api/v1/users]
-  match: ['(?i)^\s*(\{[^\[]{0,200})?\[\s*\{.*"(?P<evidence>email|password\w*)":\s*"[^"]']
+  match:
+    - '(?i)^\s*(\{[^\[]{0,200})?\[\s*\{.*"(?P<evidence>email|password(_?(hash|digest))?)":\s*"[^"]'

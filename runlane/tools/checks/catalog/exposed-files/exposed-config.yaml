@@ -22,5 +22,8 @@ http:
     - /credentials.json
     - /.vscode/sftp.json
   absent: '(?i)<(!doctype html|html|body)'
+  format: file
   match:
-    - '(?im)(?P<evidence>password|passwd|secret|secret_?key|private_key)(["'']?[ \t]*[=:][ \t]*["''][^\s"''$<{*][^\s"'']{2,}["'']|[ \t]*[=:][ \t]*\w[^\s"''(\[]{5,}(\r?$|[;"]))'
+    - '(?im)[\w-]{0,30}(?P<evidence>password|passwd|secret|secret_?key|private_key)(["'']?[ \t]*[=:][ \t]*["''][^\s"''$<{*][^\s"'']{2,}["'']|[ \t]*[=:][ \t]*\w[^\s"''(\[]{5,}(\r?$|[;"]))'
+  # The names of links and switches, and values that are locations, references, labels or placeholders.
+  ignore: '(?i)^(forgot|reset|change|lost|show|hide|confirm|require|remember|allow|enable)[a-z]{0,3}[_-]?(pass|secret)|^[^=:]*[=:][ \t]*["'']?(https?://[^@]*$|[#.~]*(?-i:/[a-z0-9/._?=-]*)\W*$|(?-i:Passwor[dt]|Contrase\S+|[A-Z]+_[A-Z_]+|([a-z]+\.){2,}\w+)\W*$|%\w+%|@\w+@|ENC[(\[]|(process\.)?env[.:]|your|example|placeholder|xxx|(true|false|null|none|undefined|required|optional|enabled|disabled|string|redacted|todo|(change|replace)[_-]?me)\W*$)'

@@ -8,5 +8,7 @@ tested_with: nginx
 http:
   paths: [/.aws/credentials, /.git-credentials, /.npmrc, /.netrc, /.docker/config.json, /.kube/config]
   absent: '(?i)<(!doctype html|html|body)'
+  format: file
   match:
-    - '(?m)(?P<evidence>aws_secret_access_key|_authToken|"auth"|client-key-data|^ +token)\s*[=:]\s*"?\w|^https?://[^\s:/]+:[^\s@]+@|^machine\s.*\spassword\s'
+    - '(?m)(?P<evidence>aws_secret_access_key|_authToken|"auth"|client-key-data|^ +token)\s*[=:]\s*"?\w\S*|^https?://[^\s:/]+:[^\s@]+@|^machine\s.*\spassword\s\S*'
+  ignore: '(?i)[=:]\s*"?(xxxx|your|placeholder|redacted|(true|false|null|required)\b)'

@@ -9,4 +9,5 @@ tested_with: nginx
 http:
   paths: [/.hg/requires]
   scope: directories
+  format: file
   match: ['(?m)^(revlogv1|share-safe)$']

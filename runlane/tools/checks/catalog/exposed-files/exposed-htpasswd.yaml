@@ -7,4 +7,5 @@ cwe: [CWE-538]
 tested_with: nginx
 http:
   paths: [/.htpasswd]
+  format: file
   match: ['(?m)^[\w.@-]+:(\$\w+\$|\{S?SHA\}|[./\w]{13}$)']

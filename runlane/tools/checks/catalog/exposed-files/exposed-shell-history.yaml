@@ -8,4 +8,5 @@ tested_with: nginx
 http:
   paths: [/.bash_history]
   absent: '(?i)<(!doctype html|html|body)'
+  format: file
   match: ['(?m)^(cd|ls|sudo|ssh|git|mysql|export|curl) ']

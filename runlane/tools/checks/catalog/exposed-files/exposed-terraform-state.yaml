@@ -7,4 +7,5 @@ cwe: [CWE-538]
 tested_with: Terraform
 http:
   paths: [/terraform.tfstate]
+  format: json
   match: ['"terraform_version"']

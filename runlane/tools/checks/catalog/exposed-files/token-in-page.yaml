@@ -8,4 +8,6 @@ tested_with: nginx
 http:
   scope: pages
   match:
-    - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-)[\w-]{19}[^xX\W]'
+    - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-)[\w-]{20,}'
+  # Placeholders, and names that consist of words.
+  ignore: '(?i:xxxx|your|example|placeholder|redacted|dummy|sample|replace|[_-]here)|^[a-z]+([_-][a-z]+){3,}$'

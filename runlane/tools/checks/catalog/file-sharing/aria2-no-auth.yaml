@@ -9,4 +9,5 @@ tested_with: aria2
 http:
   paths: ['/jsonrpc?method=aria2.getVersion&id=1']
   product: aria2
+  format: json
   match: ['"enabledFeatures"']

@@ -12,4 +12,5 @@ http:
   product: dlna
   headers:
     Host: '{{address}}'
+  format: file
   match: ['device:MediaServer']

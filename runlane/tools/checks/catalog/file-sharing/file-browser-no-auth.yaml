@@ -8,4 +8,4 @@ tested_with: SeaweedFS
 http:
   paths: [/]
   absent: 'type="password"'
-  match: ['(?P<evidence><title>SeaweedFS Filer|>miniserve</a>/\d|__dufs_v|<title>Files within |/\.cpr/(w/)?browser\.js)']
+  match: ['(?P<evidence><title>SeaweedFS Filer|>miniserve</a>/\d|__dufs_v|<title>Files within [^<]*(/|&#47;)<|/\.cpr/(w/)?browser\.js)']

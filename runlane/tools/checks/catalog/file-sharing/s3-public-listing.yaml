@@ -9,4 +9,5 @@ tested_with: MinIO
 http:
   paths: [/, /public/, /backup/, /backups/, /data/, /uploads/]
   product: 'minio|amazons3|seaweed'
+  format: file
   match: ['<ListBucketResult|<ListAllMyBucketsResult.*<Bucket>']

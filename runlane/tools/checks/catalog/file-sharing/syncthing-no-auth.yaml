@@ -10,4 +10,5 @@ http:
   paths: [/meta.js]
   product: syncthing
   absent: '"authenticated":false'
+  format: file
   match: ['var metadata = \{.*"deviceID"']

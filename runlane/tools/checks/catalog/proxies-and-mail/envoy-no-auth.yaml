@@ -8,4 +8,5 @@ ports: [9901, 15000]
 http:
   paths: [/server_info]
   product: envoy
+  format: json
   match: ['"hot_restart_version"']

@@ -8,4 +8,5 @@ ports: [8001, 8444]
 http:
   paths: [/]
   product: kong
+  format: json
   match: ['"tagline":"Welcome to kong"']

@@ -10,4 +10,5 @@ tested_with: Traefik
 http:
   paths: [/api/overview]
   product: traefik
+  format: json
   match: ['"routers"', '"middlewares"']

@@ -11,4 +11,5 @@ http:
   product: 'headless|devtools'
   headers:
     Host: localhost
+  format: json
   match: ['"Protocol-Version"', '"Browser"']

@@ -10,4 +10,5 @@ tested_with: JupyterLab
 http:
   paths: [/api/kernelspecs]
   product: jupyter
+  format: json
   match: ['"kernelspecs":\s*\{']

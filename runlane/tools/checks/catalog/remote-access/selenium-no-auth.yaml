@@ -9,4 +9,5 @@ tested_with: Selenium
 http:
   paths: [/status]
   product: selenium
+  format: json
   match: ['"message":\s*"Selenium Grid']
