@@ -66,6 +66,7 @@ _RESOURCES: Final = {
     "deliveries": ("Delivery", "alert integration deliveries INTEGRATION"),
     "events": ("Event", "alert event list"),
     "exclusions": ("Exclusion", "policy exclusion list"),
+    "imports": ("Import", "run list --kind import"),
     "integrations": ("Integration", "alert integration list"),
     "job-limits": ("Job limit", "policy limit list"),
     "keys": ("Key", "admin key list"),

@@ -106,7 +106,7 @@ def _evaluate_worker(worker: str, silent_queues: list[str]) -> CheckResult:
         return CheckResult(f"{worker} worker", CheckLevel.OK, "polling")
     detail = (
         f"No response on task queue {', '.join(silent_queues)} within {PING_TIMEOUT_S:g} s. "
-        f"The worker is stopped, frozen or saturated. Start `runlane worker {worker}`."
+        f"The worker is stopped, frozen or saturated. Start `runlane admin serve {worker}`."
     )
     return CheckResult(f"{worker} worker", CheckLevel.FAIL, detail)
 
