@@ -58,7 +58,7 @@ REVOKE ALL ON DATABASE runlane FROM PUBLIC;
 GRANT CONNECT ON DATABASE runlane TO runlane_api, runlane_system, runlane_backup;
 
 \if :cannot_grant_stats
-\warn 'This role cannot grant pg_read_all_stats. runlane doctor will not see long transactions of other roles.'
+\warn 'This role cannot grant pg_read_all_stats. `runlane doctor` will not see long transactions of other roles.'
 \else
 GRANT pg_read_all_stats TO runlane_system;
 \endif

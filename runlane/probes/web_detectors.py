@@ -11,7 +11,7 @@ from runlane.tools.urls import Url
 # These read the body, because servers often give an unknown file the content type of HTML.
 _JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
 _PAGE_START: Final = re.compile(
-    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?:<\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
+    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?><\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
     rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|p)\b"
 )
 _GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")

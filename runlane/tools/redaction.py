@@ -31,7 +31,7 @@ _PARAMETER: Final = re.compile(
     r"""(?P<value>(?(in_path)[^\s?&;#"<>]|[^\s&;#"<>])*[^\s?&;#"'<>,])"""
 )
 _USER_INFO: Final = re.compile(r"""(?<=//)[^\s/?#"<>]{1,1024}@""")
-_PATH_SESSION: Final = re.compile(r"(?<=/\()(?:[ASF]\([\w-]++\))++(?=\)/)")
+_PATH_SESSION: Final = re.compile(r"(?<=/\()(?>[ASF]\([\w-]++\))++(?=\)/)")
 """ASP.NET's session without cookies."""
 _CREDENTIAL_NAME: Final = re.compile(
     r"(?i)(?:^|[^a-z])(?:sig|signature|hmac|sid|code|ticket|nonce|state|csrf|xsrf|saml\w*)$|sess(?:ion)?[_-]?id"

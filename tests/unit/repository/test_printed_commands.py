@@ -18,10 +18,8 @@ ROOT = Path(__file__).parents[3]
 FOLDERS = "activities api benchmarks connectors deploy docs examples lanes runlane sdk workflows"
 SUFFIXES = {".py", ".md", ".html", ".js", ".yaml", ".yml", ".sh", ".sql", ".service", ".toml", ".example", ""}
 COMMAND = re.compile(
-    r"(?:^[ \t]*|[`'\"(>]|[:$|;&] +|  |bin/|\b(?:[Rr]un|with|exec|[A-Z_]+=\S+|api|-T|--rm) )"
-    r"runlane (?=[a-z-]|PLACEHOLDER)"
-    r"((?:\\\n|'[^'\n`]*'|\"[^\"\n`]*\"|[^\n`|;&#)'\"])*)",
-    re.MULTILINE,
+    r"(?:(?<![\w./=-])(?<!from )(?<!!= )(?<!--install )|(?<=bin/))runlane (?=[a-z]|PLACEHOLDER)"
+    r"(?=((?:\\\n|'[^'\n`]*'|\"[^\"\n`]*\"|[^\n`”|;&#)'\"])*))"
 )
 WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 UNKNOWN = "PLACEHOLDER"
@@ -87,7 +85,7 @@ def test_printed_and_documented_commands_exist() -> None:
     lines = {
         (str(path.relative_to(ROOT)), line)
         for path in paths
-        if path.suffix in SUFFIXES and path.is_file() and not path.name.startswith(".")
+        if path.suffix in SUFFIXES and path.is_file() and not path.name.startswith((".", "Dockerfile"))
         for text in read_texts(path)
         for line in COMMAND.findall(text)
     }

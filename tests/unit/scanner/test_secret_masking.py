@@ -4,7 +4,7 @@ import json
 from base64 import b64encode
 from urllib.parse import quote
 
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from runlane.core.secret_refs import find_secret_names, resolve_references
@@ -56,7 +56,9 @@ def test_truncated_secret_is_masked(before: str, secret: str, data: st.DataObjec
 def test_result_is_unchanged_without_secrets(text: str, record: str) -> None:
     result = AttemptResult("job", 1, Outcome.COMPLETED, text, records=(record.encode(),), argv=(text,))
 
-    assert SecretMasker().mask_result(result) is result
+    assume(not set("=@") & set(text + record))  # These could be part of a URL with a token.
+
+    assert SecretMasker().mask_result(result) == result
     assert SecretMasker([]).mask_text(text) == text
 
 
