@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from ipaddress import IPv4Network, collapse_addresses, ip_network
 from pathlib import Path
-from typing import TextIO
+from typing import TextIO, cast
 from uuid import UUID
 
 from runlane.cli.client import (
@@ -84,7 +84,7 @@ def exit_code(report: Json, fail_on: Sequence[str], *, allow_incomplete: bool = 
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     verdicts = [
-        "possible" if "possible" in each.get("tags", ()) else each["verdict"]
+        "possible" if "possible" in cast("list[str]", each.get("tags", [])) else each["verdict"]
         for each in get_field(report, "findings", list[Json])
         if each["severity"] in fail_on or ("exploited" in fail_on and each["is_exploited"])
     ]

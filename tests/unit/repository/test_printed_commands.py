@@ -42,7 +42,9 @@ def get_root() -> Any:
 def find_problem(line: str) -> str | None:
     """Return the first word that is no command or option. Arguments may be placeholders or missing."""
     command = get_root()
-    words = iter(WORD.findall(re.split("</| > | <<|(?<=[a-z])[.,:](?: |$)", line.replace("\\\n", " "))[0]))
+    words: Iterator[str] = iter(
+        WORD.findall(re.split("</| > | <<|(?<=[a-z])[.,:](?: |$)", line.replace("\\\n", " "))[0])
+    )
     for word in (each.strip("[]") for each in words):
         options = {flag: each for each in command.params for flag in (*each.opts, *each.secondary_opts)}
         flag = word.partition("=")[0]
