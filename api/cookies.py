@@ -46,6 +46,11 @@ def set_cookie(
     )
 
 
+def set_session_cookie(request: Request, response: Response, token: str) -> None:
+    max_age_s = _get_resources(request).settings.session_max_hours * 3600
+    set_cookie(request, response, SESSION_COOKIE, token, max_age_s)
+
+
 async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:
     """Return the console session named by the request's cookie, or None if there is no active one."""
     resources = _get_resources(request)

@@ -15,7 +15,7 @@ from starlette.routing import Route, Router
 from starlette.types import ASGIApp
 
 from api import cookies
-from api.console import export, forms, pages, security
+from api.console import export, forms, pages, reauthentication, security
 from api.console.components import Link, View
 from api.console.forms import Done, Form
 from api.console.rendering import get_path, read_values, redirect, render, serve_static
@@ -34,8 +34,11 @@ from runlane.workspaces.api_keys import Scope
 
 _REMEDIES: Final = {
     "target.address_refused": Link("An operator can allow private ranges on the Scope page.", "/scope"),
+    "second_factor.missing": Link("Add a second factor.", "/account/totp/add"),
 }
 """By error code, the page on which the cause can be removed."""
+_WITHOUT_SECOND_FACTOR: Final = ("/account/totp/add", "/account/sign-out")
+"""The only routes of a member who lacks a required second factor."""
 
 
 class _Validated(Exception):
@@ -72,6 +75,10 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
     structlog.contextvars.bind_contextvars(
         member_id=str(session.member_id), workspace_id=str(session.workspace_id)
     )
+    if session.must_add_second_factor and route.path not in _WITHOUT_SECOND_FACTOR:
+        if security.is_background(request):
+            return await ask_to_sign_in(request)
+        return redirect(_WITHOUT_SECOND_FACTOR[0])
     values = await read_values(request)
     async with resources.transaction(session.workspace_id) as conn:
         context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
@@ -81,6 +88,8 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
         raise TypeError(
             f"The handler of {route.path} returned {type(response).__name__} instead of a Response."
         )
+    if context.new_token:
+        cookies.set_session_cookie(request, response, context.new_token)
     return response
 
 
@@ -94,6 +103,8 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
     except Forbidden as error:
         await _audit_refusal(route, context, error)
         return await _show_error(request, error)
+    if reauthentication.needs_new_session(route, context):
+        return await ask_to_sign_in(request, "This action needs a recent sign-in")
     if export.PARAMETER in context.values and not route.is_action:
         return await export.export_table(route, context)
     result = await route.handler(context, **request.path_params)
@@ -115,18 +126,21 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
 async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response | View | Deferred:
     request, values = context.request, context.values
     try:
-        security.require_csrf_token(request, _value(context, "_csrf"))
+        security.require_csrf_token(request, context.value("_csrf"))
         # The count of a running scan changes, so compare with the number that the form showed.
-        shown = _value(context, "_count") or str(form.count)
-        if form.needs_typed_count and _value(context, "_typed").replace(",", "").strip() != shown:
+        shown = context.value("_count") or str(form.count)
+        if form.needs_typed_count and context.value("_typed").replace(",", "").strip() != shown:
             raise forms.invalid_fields({"_typed": f"Type {form.count} to confirm."})
         body = forms.parse(form.model, {field.name: values.get(field.name, ()) for field in form.fields})
+        credentials = reauthentication.list_fields(route, context)
+        await reauthentication.verify(context, credentials)
         if form.is_upload:
             return partial(_submit_upload, route, context, form, body)
         async with context.access.conn.transaction():  # A savepoint, so that a rejected form changes nothing.
             result = await form.submit(body)
-            if form.can_validate and _value(context, "_validate"):
+            if form.can_validate and context.value("_validate"):
                 raise _Validated  # noqa: TRY301
+            await reauthentication.renew_session(context, credentials)
     except _Validated:
         return await _show_form(route, context, form)
     except Refused as error:
@@ -164,6 +178,7 @@ async def _show_form(
 ) -> Response:
     request = context.request
     fields = [forms.describe(form.model, field) for field in form.fields]
+    fields += reauthentication.list_fields(route, context)
     if form.needs_typed_count:
         fields.append(
             forms.Field("_typed", "Count", f"Type {form.count} to confirm.", kind="text", is_required=True)
@@ -217,9 +232,5 @@ async def _audit_refusal(route: ConsoleRoute, context: Context, error: Refused) 
         )
 
 
-def _value(context: Context, name: str) -> str:
-    return context.values.get(name, [""])[0]
-
-
 def _return_path(context: Context) -> str:
-    return security.safe_return_path(_value(context, "_back"), find_parent(get_path(context.request)))
+    return security.safe_return_path(context.value("_back"), find_parent(get_path(context.request)))

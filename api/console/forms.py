@@ -52,6 +52,7 @@ class Field:
     """Labels by value."""
     default: object = None
     is_required: bool = False
+    autocomplete: str = "off"
 
 
 REASON: Final = Field("reason", help="Recorded in the audit log.")

@@ -4,6 +4,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import cached_property
 from typing import Final, TypeAlias, TypeVar
 
@@ -60,10 +61,16 @@ class Context:
     background: BackgroundTasks = field(default_factory=BackgroundTasks)
     is_query_parsed: bool = False
     is_export: bool = False
+    new_token: str = ""
+    """The session's token, if this request replaced it."""
 
     @property
     def resources(self) -> Resources:
         return get_resources(self.request)
+
+    def value(self, name: str) -> str:
+        """Return an input exactly as it was sent, or an empty string."""
+        return self.values.get(name, [""])[0]
 
     def can(self, scope: Scope) -> bool:
         return self.access.principal.has(scope)
@@ -88,6 +95,16 @@ class Context:
             yield PlatformAccess(conn, self.access.principal)
 
 
+class Reauthentication(Enum):
+    """What a member must enter to confirm an action, as far as they have a password and a second factor."""
+
+    NONE = auto()
+    STANDARD = auto()
+    """The password, and a code unless one has recently confirmed an action in this session."""
+    FULL = auto()
+    """The password and a code."""
+
+
 @dataclass(frozen=True)
 class ConsoleRoute:
     """A route of the web console. `scope` is the permission that it requires, or None if it needs none."""
@@ -98,6 +115,7 @@ class ConsoleRoute:
     handler: Callable[..., Awaitable[object]]
     is_action: bool = False
     style: str = ""
+    reauthentication: Reauthentication = Reauthentication.NONE
 
     @cached_property
     def pattern(self) -> re.Pattern[str]:
@@ -128,15 +146,34 @@ def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], 
     return register
 
 
-def action(path: str, scope: Scope | None, label: str, style: str = "") -> Callable[[_ActionT], _ActionT]:
+def action(
+    path: str,
+    scope: Scope | None,
+    label: str,
+    style: str = "",
+    *,
+    reauthentication: Reauthentication | None = None,
+) -> Callable[[_ActionT], _ActionT]:
     """Return a decorator that registers a console action, such as cancelling a run.
 
     The decorated function only builds and returns a `Form`. A GET request shows that form, and a POST request
     calls the form's `submit`, which makes the change. `style` is the button style: `primary` or `danger`.
+    Actions that need `workspace:admin` also need reauthentication by default.
     """
+    default = Reauthentication.STANDARD if scope is Scope.WORKSPACE_ADMIN else Reauthentication.NONE
 
     def register(handler: _ActionT) -> _ActionT:
-        _register(ConsoleRoute(path, scope, label, handler, is_action=True, style=style))
+        _register(
+            ConsoleRoute(
+                path,
+                scope,
+                label,
+                handler,
+                is_action=True,
+                style=style,
+                reauthentication=reauthentication or default,
+            )
+        )
         return handler
 
     return register

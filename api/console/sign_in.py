@@ -5,6 +5,7 @@ import secrets
 from datetime import timedelta
 from http import HTTPStatus
 from typing import Final
+from uuid import UUID
 
 from fastapi import Request, Response
 from fastapi.responses import RedirectResponse
@@ -15,10 +16,10 @@ from api.console.formatting import with_query
 from api.console.rendering import get_path, read_values, redirect, render
 from api.dependencies import get_resources
 from api.rate_limits import get_client_address
-from runlane.core.errors import Invalid, NotFound, Refused, Unauthenticated, Unavailable
+from runlane.core.errors import NotFound, Refused, Unauthenticated, Unavailable
 from runlane.core.names import CONSOLE_PATH
 from runlane.db.connection import Connection
-from runlane.workspaces import members, passwords, sessions
+from runlane.workspaces import members, passwords, second_factors, sessions
 from runlane.workspaces.api_keys import hash_secret
 
 _CSRF_COOKIE: Final = "sign-in"
@@ -45,13 +46,11 @@ async def sign_in(request: Request) -> Response:
         security.require_same_origin(request)
         security.require_csrf_token(request, values.get("_csrf", ""), _CSRF_COOKIE)
         if resources.settings.oidc_issuer:
-            return await _use_link(request, token, next_path)
+            return await _use_link(request, token, next_path, values.get("secret_code", ""))
         if token:
             new_password = values.get("secret_new", ""), values.get("secret_repeated", "")
-            return await _use_link(request, token, next_path, new_password)
+            return await _use_link(request, token, next_path, values.get("secret_code", ""), new_password)
         return await _use_password(request, values, next_path)
-    except Invalid as error:
-        return await _show_link_form(request, next_path, token, error.status, error=error.detail)
     except Refused as error:
         entered = {name: values.get(name, "") for name in ("name", "workspace")}
         return _show_form(request, next_path, error.status, error=error.detail, entered=entered)
@@ -66,6 +65,8 @@ async def start_oidc(request: Request) -> Response:
     from api.console import oidc
 
     next_path, seed = security.safe_return_path(values.get("next", "")), secrets.token_urlsafe(32)
+    if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
+        return _show_form(request, next_path)  # Another site must not sign the visitor in unasked.
     try:
         url = await oidc.build_authorization_url(
             get_resources(request).settings, *_derive_secrets(request, seed)
@@ -139,42 +140,52 @@ def _derive_secrets(request: Request, seed: str) -> list[str]:
     return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
 
 
-async def _find_link_member(request: Request, token: str) -> members.MemberRow:
+async def _find_link_member(request: Request, token: str) -> sessions.LinkMember:
     resources = get_resources(request)
     async with resources.system_pool.acquire() as conn:
         return await sessions.find_link_member(conn, token, resources.pepper)
 
 
 async def _use_link(
-    request: Request, token: str, next_path: str, new_password: tuple[str, str] = ("", "")
+    request: Request, token: str, next_path: str, code: str = "", new_password: tuple[str, str] = ("", "")
 ) -> Response:
     """Exchange a link's token for a session. `new_password`, entered twice, replaces the member's."""
     resources, member = get_resources(request), await _find_link_member(request, token)
-    hashed = await passwords.hash_new_password(*new_password, member.subject) if any(new_password) else None
+    if member.has_second_factor and not code:
+        return await _show_link_form(request, next_path, token, HTTPStatus.UNAUTHORIZED)
+    try:
+        hashed = None
+        if any(new_password):
+            hashed = await passwords.hash_new_password(*new_password, member.subject, member.workspace)
+        factor_id = await second_factors.verify(resources.system_pool, member, code, resources.keyring)
+    except Refused as error:
+        return await _show_link_form(request, next_path, token, error.status, error=error.detail)
     previous = await cookies.load_session(request)
     async with resources.system_connection(member.workspace_id) as conn, conn.transaction():
         redeemed = await sessions.redeem_link(conn, member.workspace_id, token, resources.pepper)
         if hashed:
             await passwords.reset_password(conn, redeemed, hashed)
-        return await _start_session(request, conn, redeemed, previous, next_path)
+        return await _start_session(request, conn, redeemed, factor_id, previous, next_path)
 
 
 async def _use_password(request: Request, values: dict[str, str], next_path: str) -> Response:
-    resources = get_resources(request)
-    entered = (values.get(name, "") for name in ("name", "secret_password", "secret_code", "workspace"))
-    verified = await passwords.verify(
-        resources.system_pool, passwords.Credentials(*entered), resources.keyring
-    )
+    resources, code = get_resources(request), values.get("secret_code", "")
+    entered = (values.get(name, "") for name in ("name", "secret_password", "workspace"))
+    verified = await passwords.verify(resources.system_pool, *entered)
+    factor_id = await second_factors.verify(resources.system_pool, verified.member, code, resources.keyring)
     previous = await cookies.load_session(request)
-    async with resources.system_connection(verified.workspace_id) as conn, conn.transaction():
+    async with resources.system_connection(verified.member.workspace_id) as conn, conn.transaction():
         redeemed = await passwords.redeem(conn, verified)
-        return await _start_session(request, conn, redeemed, previous, next_path, used_password=True)
+        return await _start_session(
+            request, conn, redeemed, factor_id, previous, next_path, used_password=True
+        )
 
 
 async def _start_session(
     request: Request,
     conn: Connection,
     redeemed: sessions.SignIn,
+    factor_id: UUID | None,
     previous: sessions.Session | None,
     next_path: str,
     *,
@@ -184,17 +195,17 @@ async def _start_session(
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     token = await sessions.open_session(
-        conn, redeemed, lifetime, resources.pepper, used_password=used_password
+        conn, redeemed, factor_id, lifetime, resources.pepper, used_password=used_password
     )
     if previous:
         await sessions.close_session(conn, previous)
     response = redirect(security.safe_return_path(next_path))
-    cookies.set_cookie(request, response, cookies.SESSION_COOKIE, token, int(lifetime.total_seconds()))
+    cookies.set_session_cookie(request, response, token)
     return response
 
 
-async def ask_to_sign_in(request: Request) -> Response:
-    """Respond to a visitor who has no session by asking them to sign in.
+async def ask_to_sign_in(request: Request, reason: str = "") -> Response:
+    """Ask a visitor to sign in, because they have no session or for another `reason`.
 
     If they had submitted a form, it is shown again after they sign in, but is not resubmitted.
     """
@@ -205,9 +216,11 @@ async def ask_to_sign_in(request: Request) -> Response:
     kept = {name: texts for name, texts in values.items() if not name.startswith(("_", "secret"))}
     next_path = security.safe_return_path(with_query(path, **kept), path)
     if request.method != "POST":
+        if reason:
+            return _show_form(request, next_path, HTTPStatus.UNAUTHORIZED, error=f"{reason}.")
         return redirect(with_query("/sign-in", next=None if next_path == "/" else next_path))
     security.require_same_origin(request)
-    error = "Your session has ended, so nothing was changed. Sign in to return to the form."
+    error = f"{reason or 'Your session has ended'}, so nothing was changed. Sign in to return to the form."
     unsaved = kept if next_path == path else {}
     return _show_form(request, next_path, HTTPStatus.UNAUTHORIZED, error=error, unsaved=unsaved)
 
@@ -219,7 +232,7 @@ async def _show_link_form(
         member = await _find_link_member(request, token)
     except Unauthenticated as error:
         return _show_form(request, next_path, error.status, error=error.detail)
-    variables |= {"token": token, "member": member.subject, "min_length": passwords.MIN_LENGTH}
+    variables |= {"token": token, "member": member, "min_length": passwords.MIN_LENGTH}
     return _show_form(request, next_path, status, **variables)
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Path
+from fastapi import Path, Query
 
 from api.dependencies import Access, AppResources, Paging, WorkspaceAdmin
 from api.members.schemas import (
@@ -30,6 +30,7 @@ router = create_router("members")
 
 MemberId = Annotated[UUID, Path(description="The ID of a member or invitation.")]
 SessionId = Annotated[UUID, Path(description="The session's ID.")]
+Everywhere = Annotated[bool, Query(description="Also end the member's other sessions and unused links.")]
 GroupId = Annotated[UUID, Path(description="The permission group's ID.")]
 
 
@@ -77,7 +78,7 @@ async def create_sign_in_link(
     """Create a link that signs a member in to the web console, valid for one hour.
 
     The caller must have every permission that the member has. The session ends with the caller's access, and
-    its actions are audited under both names.
+    its actions are audited under both names. A member who has a second factor must also enter a code.
     """
     member = await members.get_member(access.conn, access.workspace_id, member_id)
     access.principal.require_grantable(member.scopes)
@@ -110,10 +111,14 @@ async def list_sessions(access: WorkspaceAdmin, resources: AppResources, query: 
 
 
 @router.delete("/sessions/{session_id}", responses=problems(NotFound))
-async def end_session(access: WorkspaceAdmin, session_id: SessionId, reason: ReasonQuery = None) -> Session:
+async def end_session(
+    access: WorkspaceAdmin, session_id: SessionId, reason: ReasonQuery = None, everywhere: Everywhere = False
+) -> Session:
     """End a console session. The caller must have every permission that its member has."""
     audit = access.audit_context(reason)
-    row = await sessions.end_session(access.conn, access.workspace_id, session_id, access.principal, audit)
+    row = await sessions.end_session(
+        access.conn, access.workspace_id, session_id, access.principal, audit, everywhere=everywhere
+    )
     return Session.model_validate(row)
 
 

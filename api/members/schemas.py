@@ -19,6 +19,7 @@ class Member(ResponseModel):
     group: str | None
     scopes: list[str]
     status: Literal["active", "invited", "expired"]
+    has_second_factor: bool
     invited_by: list[str] = Field(description="The inviter, followed by those who issued their access.")
     invitation_expires_at: datetime | None
     signed_in_at: datetime | None

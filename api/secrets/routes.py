@@ -12,7 +12,7 @@ from api.secrets.schemas import Secret, SecretsRotated, SecretValue
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.secret_refs import MAX_SECRET_NAME
 from runlane.integrations import secrets as integration_secrets
-from runlane.workspaces import passwords, secrets
+from runlane.workspaces import second_factors, secrets
 
 router = create_router("secrets")
 
@@ -53,6 +53,6 @@ async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQu
 async def reencrypt_secrets(access: PlatformAdmin, resources: AppResources) -> SecretsRotated:
     """Re-encrypt all workspace and integration secrets with the newest encryption key. Idempotent."""
     rotated = await secrets.reencrypt_secrets(access.conn, resources.keyring)
-    rotated += await passwords.reencrypt_totp_keys(access.conn, resources.keyring)
+    rotated += await second_factors.reencrypt_totp_keys(access.conn, resources.keyring)
     rotated += await integration_secrets.reencrypt_secrets(access.conn, resources.keyring)
     return SecretsRotated(key_id=resources.keyring.newest_key_id, rotated=rotated)

@@ -8,6 +8,7 @@ CREATE TABLE workspaces (
   allowed_networks cidr[] NOT NULL DEFAULT '{}',
   max_open_runs integer NOT NULL DEFAULT 100 CHECK (max_open_runs > 0),
   shared_slot_share real NOT NULL DEFAULT 0.5 CHECK (shared_slot_share > 0 AND shared_slot_share <= 1),
+  requires_second_factor boolean NOT NULL DEFAULT false,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   deleted_at timestamptz,
   purged_at timestamptz
@@ -57,6 +58,9 @@ CREATE TABLE sessions (
   max_scopes text[],
   issuers uuid[] NOT NULL DEFAULT '{}',
   used_password boolean NOT NULL DEFAULT false,
+  code_verified_at timestamptz,
+  failures integer NOT NULL DEFAULT 0,
+  blocked_until timestamptz,
   FOREIGN KEY (workspace_id, member_id) REFERENCES members (workspace_id, id) ON DELETE CASCADE
 );
 CREATE INDEX sessions_by_member ON sessions (workspace_id, member_id);
@@ -82,10 +86,21 @@ CREATE TABLE passwords (
   max_scopes text[],
   failures integer NOT NULL DEFAULT 0,
   blocked_until timestamptz,
-  key_id text,
-  nonce bytea,
-  ciphertext bytea,
-  totp_step bigint NOT NULL DEFAULT 0,
+  UNIQUE (workspace_id, member_id),
+  FOREIGN KEY (workspace_id, member_id) REFERENCES members (workspace_id, id) ON DELETE CASCADE
+);
+
+CREATE TABLE second_factors (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  member_id uuid NOT NULL,
+  key_id text NOT NULL,
+  nonce bytea NOT NULL,
+  ciphertext bytea NOT NULL,
+  totp_step bigint NOT NULL,
+  recovery_digests bytea[] NOT NULL DEFAULT '{}',
+  failures integer NOT NULL DEFAULT 0,
+  blocked_until timestamptz,
   UNIQUE (workspace_id, member_id),
   FOREIGN KEY (workspace_id, member_id) REFERENCES members (workspace_id, id) ON DELETE CASCADE
 );

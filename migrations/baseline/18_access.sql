@@ -31,8 +31,8 @@ DO $$
 DECLARE
   -- It reads and writes its workspace's rows, within the restrictions after this block.
   tenant text[] := '{
-    workspaces, permission_groups, members, sessions, sign_in_links, passwords, internal_networks, api_keys, secrets,
-    idempotency_keys, workers,
+    workspaces, permission_groups, members, sessions, sign_in_links, passwords, second_factors, internal_networks,
+    api_keys, secrets, idempotency_keys, workers,
     targets, target_groups, target_group_members, projects, project_scopes,
     config_profiles, definition_versions, schedules, schedule_firings, pending_triggers,
     job_histories, run_targets, run_steps, run_needs, run_shards, dispatches, commands,
@@ -70,13 +70,15 @@ GRANT SELECT ON bus_state, feeds, advisories, advisory_ranges TO runlane_api;
 REVOKE INSERT, UPDATE, DELETE ON workspaces, audit_events, notifications FROM runlane_api;
 REVOKE UPDATE, DELETE ON outbox_batches FROM runlane_api;
 GRANT UPDATE (read_at) ON notifications TO runlane_api;
+GRANT UPDATE (requires_second_factor) ON workspaces TO runlane_api;
 
 -- It may read the metadata of secrets, but no ciphertext or password hash.
-REVOKE SELECT ON secrets, integration_secrets, passwords FROM runlane_api;
+REVOKE SELECT ON secrets, integration_secrets, passwords, second_factors FROM runlane_api;
 GRANT SELECT (id, workspace_id, name, key_id, created_at, rotated_at) ON secrets TO runlane_api;
 GRANT SELECT (workspace_id, integration_id, name, key_id, created_at, expires_at) ON integration_secrets
   TO runlane_api;
-GRANT SELECT (id, workspace_id, member_id, issuers, key_id) ON passwords TO runlane_api;
+GRANT SELECT (id, workspace_id, member_id, issuers) ON passwords TO runlane_api;
+GRANT SELECT (id, workspace_id, member_id, recovery_digests) ON second_factors TO runlane_api;
 
 -- Deleting or moving a target requests a recount. The API role cannot write the counts.
 GRANT INSERT (workspace_id, target_id), UPDATE (stale_since, invalidations) ON target_summaries TO runlane_api;

@@ -59,12 +59,15 @@ class AuditAction(StrEnum):
     LIMIT = "limit.set"
     LIMIT_REMOVE = "limit.remove"
     MEMBER_PASSWORD_SET = "member.password_set"  # noqa: S105
+    MEMBER_RECOVERY_CODE_USE = "member.recovery_code_use"
+    MEMBER_RECOVERY_CODES_REPLACE = "member.recovery_codes_replace"
     MEMBER_REQUEST_REFUSED = "member.request_refused"
+    MEMBER_SECOND_FACTOR_ADD = "member.second_factor_add"
+    MEMBER_SECOND_FACTOR_REMOVE = "member.second_factor_remove"
+    MEMBER_SECOND_FACTOR_RESET = "member.second_factor_reset"
     MEMBER_SIGN_IN = "member.sign_in"
     MEMBER_SIGN_IN_FAILED = "member.sign_in_failed"
     MEMBER_SIGN_IN_LINK = "member.sign_in_link"
-    MEMBER_TOTP_DISABLE = "member.totp_disable"
-    MEMBER_TOTP_ENABLE = "member.totp_enable"
     NETWORK = "network.save"
     NETWORK_CREATE = "network.create"
     NETWORK_DELETE = "network.delete"
@@ -78,6 +81,7 @@ class AuditAction(StrEnum):
     RATE_REMOVE = "rate.remove"
     FINDING_UPDATE = "finding.update"
     REPORT_EXPORT = "report.export"
+    SECOND_FACTOR_POLICY = "second_factor.policy"
     SECRET = "secret.set"  # noqa: S105  # not a credential
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import and_, case, delete, func, or_, select, update
+from sqlalchemy import and_, case, delete, exists, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
@@ -28,6 +28,7 @@ from runlane.db.tables import (
     members,
     passwords,
     permission_groups,
+    second_factors,
     sessions,
     sign_in_links,
     workspaces,
@@ -99,12 +100,16 @@ class MemberDetails(MemberRow):
     group: str | None
     scopes: list[str]
     status: str
+    has_second_factor: bool
     invited_by: list[str]
     invitation_expires_at: datetime | None
     signed_in_at: datetime | None
     created_at: datetime
 
 
+HAS_SECOND_FACTOR: Final = exists(second_factors.c.id).where(
+    second_factors.c.workspace_id == members.c.workspace_id, second_factors.c.member_id == members.c.id
+)
 _MEMBER_COLUMNS: Final = query.columns(members, MemberRow)
 _GROUP_COLUMNS: Final = query.columns(permission_groups, PermissionGroupRow)
 _IS_CURRENT: Final = members.c.removed_at.is_(None)
@@ -119,6 +124,7 @@ _DETAILS: Final = (
             group=permission_groups.c.name,
             scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
             status=case((_HAS_JOINED, "active"), (_IS_INVITED, "invited"), else_="expired"),
+            has_second_factor=HAS_SECOND_FACTOR,
             invited_by=select_names(members.c.workspace_id, members.c.issuers),
         )
     )
@@ -312,7 +318,8 @@ async def remove_member(
 ) -> MemberDetails:
     """Remove and sign out a member and end the credentials that they issued, or cancel an invitation.
 
-    The member's row is kept, so that the audit log can still show their name.
+    The member's row is kept, so that the audit log can still show their name. So is their second factor,
+    or removing and inviting them again would be a way around it.
 
     Raises:
         NotFound: `member.not_found`.

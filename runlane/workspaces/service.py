@@ -44,6 +44,7 @@ class WorkspaceRow:
     allow_shared: bool
     shared_slot_share: float | None
     max_open_runs: int | None
+    requires_second_factor: bool
     deleted_at: datetime | None
     purged_at: datetime | None
 

@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
@@ -29,12 +29,29 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest, fetch_page
-from runlane.db.tables import api_keys, members, permission_groups, sessions, sign_in_links, workspaces
+from runlane.db.tables import (
+    api_keys,
+    members,
+    passwords,
+    permission_groups,
+    second_factors,
+    sessions,
+    sign_in_links,
+    workspaces,
+)
 from runlane.workspaces.api_keys import Principal, hash_secret, lock_issuer
 from runlane.workspaces.issuers import MEMBER_QUOTA, select_names
-from runlane.workspaces.members import MemberRow, get_member, record_sign_in
+from runlane.workspaces.members import (
+    HAS_SECOND_FACTOR,
+    MemberRow,
+    close_all_sessions,
+    get_member,
+    record_sign_in,
+)
 
 LINK_LIFETIME: Final = timedelta(hours=1)
+RECENT: Final = timedelta(minutes=10)
+"""How long a sign-in, or a code that confirmed an action, counts for sensitive actions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +66,21 @@ class Session:
     group: str | None
     scopes: frozenset[str]
     issuers: list[UUID]
+    has_password: bool
+    has_second_factor: bool
+    requires_second_factor: bool
+    """The workspace's policy."""
+    is_recent: bool = field(compare=False)
+    has_recent_code: bool = field(compare=False)
+
+    @property
+    def must_add_second_factor(self) -> bool:
+        """Whether the policy withholds the member's permissions until they have added a second factor."""
+        return self.requires_second_factor and not self.has_second_factor
+
+    @property
+    def member(self) -> MemberRow:
+        return MemberRow(self.member_id, self.workspace_id, self.subject)
 
     @property
     def principal(self) -> Principal:
@@ -56,7 +88,7 @@ class Session:
             self.member_id,
             self.workspace_id,
             self.subject,
-            self.scopes,
+            frozenset() if self.must_add_second_factor else self.scopes,
             actor_type="member",
             issuers=tuple(self.issuers),
             session_id=self.id,
@@ -74,6 +106,14 @@ class SessionRow:
     created_at: datetime
     active_at: datetime
     expires_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class LinkMember(MemberRow):
+    """The member whom a sign-in link is for, with the name of their workspace."""
+
+    workspace: str
+    has_second_factor: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +162,13 @@ _FIND: Final = _OPEN.with_only_columns(
         subject=members.c.subject,
         group=permission_groups.c.name,
         scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+        has_password=exists(passwords.c.id).where(
+            passwords.c.workspace_id == members.c.workspace_id, passwords.c.member_id == members.c.id
+        ),
+        has_second_factor=HAS_SECOND_FACTOR,
+        requires_second_factor=workspaces.c.requires_second_factor,
+        is_recent=sessions.c.created_at > _NOW - RECENT,
+        has_recent_code=func.coalesce(sessions.c.code_verified_at > _NOW - RECENT, false()),
     ),
     (sessions.c.active_at < _NOW - timedelta(minutes=1)).label("is_stale"),
 ).where(
@@ -156,11 +203,15 @@ async def create_link(
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
-async def find_link_member(conn: Connection, token: str, pepper: bytes) -> MemberRow:
+async def find_link_member(conn: Connection, token: str, pepper: bytes) -> LinkMember:
     """Return a sign-in link's member without waiting for any lock, or raise `sign_in.invalid`."""
-    statement = select(*query.columns(members, MemberRow)).join_from(sign_in_links, members)
+    columns = query.columns(
+        members, LinkMember, workspace=workspaces.c.name, has_second_factor=HAS_SECOND_FACTOR
+    )
+    statement = select(*columns).join_from(sign_in_links, members)
+    statement = statement.join(workspaces, workspaces.c.id == members.c.workspace_id)
     matches = and_(sign_in_links.c.digest == hash_secret(token, pepper), _is_unexpired(sign_in_links))
-    if member := await query.fetch_optional(conn, statement.where(matches), MemberRow):
+    if member := await query.fetch_optional(conn, statement.where(matches), LinkMember):
         return member
     raise Unauthenticated(_INVALID_LINK, code="sign_in.invalid")
 
@@ -182,13 +233,38 @@ async def redeem_link(conn: Connection, workspace_id: UUID, token: str, pepper: 
 
 
 async def open_session(
-    conn: Connection, sign_in: SignIn, lifetime: timedelta, pepper: bytes, *, used_password: bool = False
+    conn: Connection,
+    sign_in: SignIn,
+    factor_id: UUID | None,
+    lifetime: timedelta,
+    pepper: bytes,
+    *,
+    used_password: bool = False,
 ) -> str:
-    """Start a session for an authenticated member, audit the sign-in and return the session's token."""
+    """Start a session for an authenticated member, audit the sign-in and return the session's token.
+
+    Every way of signing in ends here. `factor_id` is the result of `second_factors.verify`.
+
+    Raises:
+        Unauthenticated: `sign_in.invalid`, if the member may not sign in or has another second factor.
+    """
     member = sign_in.principal
     await record_sign_in(conn, member, sign_in.max_scopes)
+    current = select(second_factors.c.id).filter_by(workspace_id=sign_in.workspace_id, member_id=member.id)
+    if await query.fetch_value(conn, current) != factor_id:
+        raise Unauthenticated("Your second factor has just changed. Sign in again.", code="sign_in.invalid")
     await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
     return await _issue_token(conn, sessions, sign_in, lifetime, pepper, used_password=used_password)
+
+
+async def renew_session(conn: Connection, session: Session, pepper: bytes, *, used_code: bool) -> str:
+    """Replace a session's token and return the new one. The session expires no later than before."""
+    token = secrets.token_urlsafe(32)
+    statement = update(sessions).filter_by(workspace_id=session.workspace_id, id=session.id)
+    if used_code:
+        statement = statement.values(code_verified_at=_NOW)
+    await query.execute(conn, statement.values(digest=hash_secret(token, pepper)))
+    return token
 
 
 async def find_session(
@@ -235,14 +311,25 @@ async def get_session(conn: Connection, workspace_id: UUID, session_id: UUID) ->
 
 
 async def end_session(
-    conn: Connection, workspace_id: UUID, session_id: UUID, caller: Principal, audit: AuditContext
+    conn: Connection,
+    workspace_id: UUID,
+    session_id: UUID,
+    caller: Principal,
+    audit: AuditContext,
+    *,
+    everywhere: bool = False,
 ) -> SessionRow:
-    """End a member's session and return it. Raises `session.not_found` or `scope.not_grantable`."""
+    """End a member's session and return it. `everywhere` also ends their other sessions and links.
+
+    Raises `session.not_found` or `scope.not_grantable`.
+    """
     row = await get_session(conn, workspace_id, session_id)
     if row.member_id != caller.id:
         caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).scopes)
     await MEMBER_QUOTA.lock(conn, workspace_id)
     if await query.execute(conn, delete(sessions).filter_by(workspace_id=workspace_id, id=session_id)):
+        if everywhere:
+            await close_all_sessions(conn, workspace_id, row.member_id)
         subject = names.member_subject(row.member_id)
         entry = AuditEntry(AuditAction.SESSION_END, workspace_id, subject, str(session_id), value=row.member)
         await record_audit(conn, audit, entry)

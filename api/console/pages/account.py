@@ -1,4 +1,4 @@
-"""Console pages for the signed-in user's own permissions, password, sessions and color theme."""
+"""Console pages for the signed-in user's own permissions, credentials, sessions and color theme."""
 
 from datetime import timedelta
 from typing import Final, Literal
@@ -8,29 +8,43 @@ import pydantic
 from fastapi import Response
 
 from api import cookies
-from api.console.components import Column, ExternalLink, Facts, Mono, Pager, QrCode, Table, View
+from api.console.components import (
+    Column,
+    ExternalLink,
+    Facts,
+    Link,
+    Mono,
+    Notice,
+    Pager,
+    QrCode,
+    Table,
+    Text,
+    View,
+)
 from api.console.forms import Field, Form, parse
 from api.console.pages.members import SESSION_COLUMNS
 from api.console.rendering import redirect
-from api.console.routing import Context, action, page
+from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
 from runlane.db.crud import not_found
-from runlane.workspaces import members, passwords, sessions
+from runlane.workspaces import members, passwords, second_factors, sessions
 from runlane.workspaces.api_keys import Scope
 
 _THEME_MAX_AGE_S: Final = 365 * 86_400
-_PASSWORD: Final = Field("secret_password", "Current password", kind="password", is_required=True)
-_CODE: Final = Field("secret_code", "Authenticator code", is_required=True)
 
 
-class CredentialsForm(RequestModel):
-    secret_password: str = ""
-    secret_code: str = ""
+class PasswordForm(RequestModel):
     secret_new: str = ""
     secret_repeated: str = ""
-    secret_key: str = pydantic.Field(default_factory=passwords.generate_totp_key, pattern="^[A-Z2-7]{32}$")
+
+
+class TotpForm(RequestModel):
+    secret_new_code: str = ""
+    secret_key: str = pydantic.Field(
+        default_factory=second_factors.generate_totp_key, pattern="^[A-Z2-7]{32}$"
+    )
 
 
 class ThemeForm(RequestModel):
@@ -61,12 +75,16 @@ async def show_account(context: Context) -> View:
     )
     actions = []
     if not context.resources.settings.oidc_issuer:
-        password = await passwords.find_password(context.access.conn, session)
-        facts["Password"] = "Set" if password else "Not set, so you need a new link for every sign-in"
+        facts["Password"] = "Set" if session.has_password else "Not set, so you need a link for every sign-in"
         actions.append("/account/password")
-        if password:
-            facts["Second factor"] = "Authenticator app" if password.has_totp else "None"
-            actions.append("/account/totp/remove" if password.has_totp else "/account/totp/add")
+    facts["Second factor"] = "Authenticator app" if session.has_second_factor else "None"
+    actions.append("/account/totp/add")
+    if session.has_second_factor:
+        unused = await second_factors.count_recovery_codes(context.access.conn, session.member)
+        facts["Recovery codes"] = f"{unused} of {second_factors.RECOVERY_CODE_COUNT} unused"
+        actions.append("/account/recovery-codes")
+        if not session.requires_second_factor:
+            actions.append("/account/totp/remove")
     table = Table(
         own.items,
         [
@@ -77,71 +95,87 @@ async def show_account(context: Context) -> View:
         actions=lambda row: [] if row.id == session.id else [f"/account/sessions/{row.id}/end"],
     )
     blocks = [Facts(facts), table, Pager(own.next)]
-    return View("Account", blocks, actions=[*actions, "/account/theme", "/account/sign-out"])
+    return View("Account", blocks, actions=[*actions, "/account/theme"])
 
 
-@action("/account/password", None, "Set password")
+@action("/account/password", None, "Set password", reauthentication=Reauthentication.FULL)
 async def set_password(context: Context) -> Form:
-    conn, session = context.access.conn, context.session
-    current = await passwords.find_password(conn, session)
+    session = context.session
 
-    async def submit(body: CredentialsForm) -> None:
+    async def submit(_: PasswordForm) -> None:
         if context.resources.settings.oidc_issuer:
             raise Conflict(
                 "Passwords are off, because Runlane uses single sign-on.", code="password.disabled"
             )
-        hashed = await passwords.hash_new_password(body.secret_new, body.secret_repeated, session.subject)
-        if current:
-            await _verify(context, body)
-        await passwords.set_password(conn, session, hashed)
+        # The parsed form lacks surrounding spaces, which are part of a password.
+        password, repeated = context.value("secret_new"), context.value("secret_repeated")
+        hashed = await passwords.hash_new_password(password, repeated, session.subject, session.workspace)
+        await passwords.set_password(context.access.conn, session, hashed)
 
     fields = [
-        *([_PASSWORD] if current else []),
-        *([_CODE] if current and current.has_totp else []),
-        Field("secret_new", "New password", kind="password", is_required=True),
-        Field("secret_repeated", "Repeat the password", kind="password", is_required=True),
+        Field(name, label, kind="password", is_required=True, autocomplete="new-password")
+        for name, label in (("secret_new", "New password"), ("secret_repeated", "Repeat the password"))
     ]
     text = f"Use at least {passwords.MIN_LENGTH} characters. Your other sessions will end."
-    return Form(text, submit, "Password saved.", model=CredentialsForm, fields=fields)
+    return Form(text, submit, "Password saved.", model=PasswordForm, fields=fields)
 
 
-@action("/account/totp/add", None, "Add second factor")
+@action("/account/totp/add", None, "Set up second factor", reauthentication=Reauthentication.FULL)
 async def add_totp(context: Context) -> Form:
     # A link must not be able to choose the key.
     posted = context.values.get("secret_key", ()) if context.request.method == "POST" else ()
-    session, key = context.session, parse(CredentialsForm, {"secret_key": posted}).secret_key
+    session, key = context.session, parse(TotpForm, {"secret_key": posted}).secret_key
     context.values = {**context.values, "secret_key": [key]}
 
-    async def submit(body: CredentialsForm) -> None:
-        await _verify(context, body)
-        await passwords.enable_totp(
-            context.access.conn, session, key, body.secret_code, context.resources.keyring
+    async def submit(body: TotpForm) -> View:
+        codes = await second_factors.enroll(
+            context.access.conn, session, key, body.secret_new_code, context.resources.keyring
         )
+        return _show_recovery_codes("Second factor added", codes)
 
-    uri = passwords.build_totp(key).get_provisioning_uri(
+    uri = second_factors.build_totp(key).get_provisioning_uri(
         f"{session.subject} ({session.workspace})"[:100], "Runlane"
     )
+    text = (
+        "Scan this code with an authenticator app, or enter the key below it. Your other sessions will end."
+    )
+    if session.must_add_second_factor:
+        text = f"This workspace requires a second factor. {text}"
+    elif session.has_second_factor:
+        text += " Your present app and recovery codes will stop working."
+    fields = [
+        Field("secret_new_code", "Code for this key", is_required=True),
+        Field("secret_key", kind="hidden"),
+    ]
+    return Form(text, submit, model=TotpForm, fields=fields, preview=QrCode(uri, key))
+
+
+@action("/account/totp/remove", None, "Remove second factor", reauthentication=Reauthentication.FULL)
+async def remove_totp(context: Context) -> Form:
     return Form(
-        "Scan this code with an authenticator app, or enter the key below it. Your other sessions will end.",
-        submit,
-        "Second factor added.",
-        model=CredentialsForm,
-        fields=[_CODE, _PASSWORD, Field("secret_key", kind="hidden")],
-        preview=QrCode(uri, key),
+        "You will then sign in without a code. Your other sessions will end.",
+        lambda _: second_factors.remove(context.access.conn, context.session),
+        "Second factor removed.",
+        fields=[],
     )
 
 
-@action("/account/totp/remove", None, "Remove second factor")
-async def remove_totp(context: Context) -> Form:
-    async def submit(body: CredentialsForm) -> None:
-        await _verify(context, body)
-        await passwords.disable_totp(context.access.conn, context.session)
+@action("/account/recovery-codes", None, "New recovery codes", reauthentication=Reauthentication.FULL)
+async def replace_recovery_codes(context: Context) -> Form:
+    async def submit(_: object) -> View:
+        codes = await second_factors.replace_recovery_codes(context.access.conn, context.session)
+        return _show_recovery_codes("Recovery codes replaced", codes)
 
-    text = "Your password alone will then sign you in."
-    return Form(text, submit, "Second factor removed.", model=CredentialsForm, fields=[_PASSWORD, _CODE])
+    return Form("Your present recovery codes stop working, and your other sessions end.", submit, fields=[])
 
 
-@action("/account/sessions/{own_session_id:uuid}/end", None, "End", "danger")
+@action(
+    "/account/sessions/{own_session_id:uuid}/end",
+    None,
+    "End",
+    "danger",
+    reauthentication=Reauthentication.STANDARD,
+)
 async def end_own_session(context: Context, own_session_id: UUID) -> Form:
     access = context.access
     row = await sessions.get_session(access.conn, access.workspace_id, own_session_id)
@@ -182,9 +216,15 @@ async def sign_out(context: Context) -> Form:
     return Form("Running scans continue.", submit, model=SignOutForm, fields=[everywhere])
 
 
-async def _verify(context: Context, body: CredentialsForm) -> None:
-    session, resources = context.session, context.resources
-    credentials = passwords.Credentials(
-        session.subject, body.secret_password, body.secret_code, str(session.workspace_id)
+def _show_recovery_codes(title: str, codes: list[str]) -> View:
+    text = (
+        "Save these codes now; they cannot be shown again. Each works once in place of a code from your app."
     )
-    await passwords.verify(resources.system_pool, credentials, resources.keyring)
+    return View(
+        title,
+        [
+            Notice(text, "warn"),
+            Text("Recovery codes", "\n".join(codes)),
+            Notice(Link("Continue", "/account")),
+        ],
+    )

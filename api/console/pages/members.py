@@ -9,12 +9,12 @@ import pydantic
 from api.console.components import STATUS, Column, Link, Notice, Pager, Table, Text, View
 from api.console.forms import REASON, Done, Field, Form
 from api.console.pages.keys import format_scopes, scopes_field
-from api.console.routing import Context, action, page
+from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.members import routes as rest
 from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup, ShortName
 from api.schemas import ReasonRequest
-from runlane.workspaces import api_keys, members, passwords, sessions
+from runlane.workspaces import api_keys, members, passwords, second_factors, sessions
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.issuers import MEMBER_QUOTA
 from runlane.workspaces.members import MemberDetails, PermissionGroupRow
@@ -35,13 +35,23 @@ class GroupScopesForm(ReasonRequest):
     scopes: list[ShortName] = pydantic.Field(min_length=1, max_length=100)
 
 
+class SessionEndForm(ReasonRequest):
+    everywhere: bool = False
+
+
+class SecondFactorPolicyForm(ReasonRequest):
+    is_required: bool = False
+
+
 @page("/members", Scope.WORKSPACE_ADMIN, "Members")
 async def list_members(context: Context) -> View:
     conn, workspace_id = context.access.conn, context.access.workspace_id
 
     def member_actions(member: MemberDetails) -> list[str]:
         needs_link = member.status != "expired" and not context.resources.settings.oidc_issuer
-        verbs = ("group", "link", "remove") if needs_link else ("group", "remove")
+        can_reset = member.has_second_factor and member.id != context.session.member_id
+        offered = {"group": True, "link": needs_link, "reset-second-factor": can_reset, "remove": True}
+        verbs = [verb for verb, is_offered in offered.items() if is_offered]
         return [f"/members/{member.id}/{verb}" for verb in verbs if _can_manage(context, member.scopes)]
 
     def group_actions(group: PermissionGroupRow) -> list[str]:
@@ -52,6 +62,7 @@ async def list_members(context: Context) -> View:
         Column("Name", "subject"),
         Column("Group", "group", "s"),
         STATUS,
+        Column("2FA", "has_second_factor", "xs"),
         Column("Invited by", "invited_by"),
         Column("Last sign-in", lambda member: member.signed_in_at or "Never", "s"),
     ]
@@ -61,7 +72,25 @@ async def list_members(context: Context) -> View:
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
         Table(groups, group_columns, title="Permission groups", actions=group_actions, wrap=True),
     ]
-    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"])
+    return View(
+        "Members",
+        blocks,
+        badges=["2FA is required" if context.session.requires_second_factor else "2FA is optional"],
+        actions=["/members/second-factor", "/members/groups/new", "/members/invite"],
+    )
+
+
+@action("/members/second-factor", Scope.WORKSPACE_ADMIN, "2FA policy", reauthentication=Reauthentication.FULL)
+async def set_second_factor_policy(context: Context) -> Form:
+    access, session = context.access, context.session
+
+    async def submit(body: SecondFactorPolicyForm) -> None:
+        audit = access.audit_context(body.reason)
+        await second_factors.set_required(access.conn, access.workspace_id, body.is_required, session, audit)
+
+    text = "If a second factor is required, members can do nothing else until they have added one."
+    fields = [Field("is_required", "Require a second factor", default=session.requires_second_factor), REASON]
+    return Form(text, submit, "Policy saved.", model=SecondFactorPolicyForm, fields=fields, button="Save")
 
 
 @page("/members/sessions", Scope.WORKSPACE_ADMIN, "Sessions")
@@ -76,8 +105,10 @@ async def end_session(context: Context, session_id: UUID) -> Form:
     session = await sessions.get_session(context.access.conn, context.access.workspace_id, session_id)
     return Form(
         f"End this session of {session.member}?",
-        lambda body: rest.end_session(context.access, session_id, body.reason),
+        lambda body: rest.end_session(context.access, session_id, body.reason, body.everywhere),
         "Session ended.",
+        model=SessionEndForm,
+        fields=[Field("everywhere", "Also end their other sessions and unused links"), REASON],
     )
 
 
@@ -113,9 +144,30 @@ async def create_link(context: Context, member_id: UUID) -> Form:
         link = await rest.create_sign_in_link(context.access, context.resources, member_id, body)
         return _show_link("Sign-in link created", link)
 
+    holder = "the link and their second factor" if member.has_second_factor else "the link"
     return Form(
-        f"Anyone with the link can sign in as {member.name} and set their password, once and within an hour.",
+        f"Anyone with {holder} can sign in as {member.name} and set their password, once and within an hour.",
         submit,
+    )
+
+
+@action(
+    "/members/{member_id:uuid}/reset-second-factor",
+    Scope.WORKSPACE_ADMIN,
+    "Reset 2FA",
+    "danger",
+    reauthentication=Reauthentication.FULL,
+)
+async def reset_second_factor(context: Context, member_id: UUID) -> Form:
+    access = context.access
+    member = await members.get_member(access.conn, access.workspace_id, member_id)
+    return Form(
+        f"Remove the second factor and recovery codes of {member.subject}, and sign them out? "
+        "First make sure, in person or by a call, that the request comes from them.",
+        lambda body: second_factors.reset(
+            access.conn, member, context.session, access.audit_context(body.reason)
+        ),
+        f"Reset the second factor of {member.subject}.",
     )
 
 

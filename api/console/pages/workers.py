@@ -19,7 +19,7 @@ from api.console.components import (
 )
 from api.console.formatting import duration, humanize, plural
 from api.console.forms import REASON, Field, Form
-from api.console.routing import Context, action, page
+from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.jobs.routes import get_backlog
 from api.pauses import routes as pauses
@@ -53,7 +53,13 @@ async def list_workers(context: Context) -> View:
     )
 
 
-@action("/workers/invite", Scope.WORKERS_WRITE, "Add worker", "primary")
+@action(
+    "/workers/invite",
+    Scope.WORKERS_WRITE,
+    "Add worker",
+    "primary",
+    reauthentication=Reauthentication.STANDARD,
+)
 async def invite_worker(context: Context) -> Form:
     access = context.access
 

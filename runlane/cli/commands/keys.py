@@ -167,9 +167,15 @@ def update_workspace(
     max_open_runs: Annotated[
         int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of concurrent runs.")
     ] = None,
+    require_second_factor: Annotated[
+        bool | None,
+        typer.Option("--require-2fa/--no-require-2fa", help="Require every member to have a second factor."),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Update a workspace and show its allowed networks and limits."""
+    from runlane.bus.audit import AuditContext
+    from runlane.workspaces import second_factors
     from runlane.workspaces import service as workspace_service
 
     changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs)
@@ -179,6 +185,8 @@ def update_workspace(
         await workspace_service.disallow_networks(conn, workspace_id, disallow or ())
         await workspace_service.allow_networks(conn, workspace_id, allow or ())
         await workspace_service.update_policy(conn, workspace_id, changes)
+        if require_second_factor is not None:
+            await second_factors.set_required(conn, workspace_id, require_second_factor, None, AuditContext())
         return await workspace_service.list_workspaces(conn, workspace_id)
 
     (row,) = asyncio.run(in_transaction(_load_settings(), change))
@@ -239,25 +247,38 @@ def sign_in(
         str | None,
         typer.Option("--group", help="Put the member in this group: viewers, analysts, admins or operators."),
     ] = None,
+    reset_second_factor: Annotated[
+        bool, typer.Option("--reset-2fa", help="First remove the member's second factor and sign them out.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Print a one-time link that signs a member in to the web console.
 
-    The link also lets them set a new password, which removes a lost second factor.
+    The link also lets them set a new password. A member who has a second factor must enter a code.
     """
     settings = _load_settings()
     if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
         settings = settings.model_copy(update={"api_url": profile.api_url})
-    url = asyncio.run(create_sign_in_link(settings, workspace, member, group))
+    url = asyncio.run(
+        create_sign_in_link(settings, workspace, member, group, reset_second_factor=reset_second_factor)
+    )
     print_created({"url": url}, url, "The link works once and expires in one hour.", as_json=as_json)
 
 
-async def create_sign_in_link(settings: "Settings", workspace: str, subject: str, group: str | None) -> str:
+async def create_sign_in_link(
+    settings: "Settings",
+    workspace: str,
+    subject: str,
+    group: str | None,
+    *,
+    reset_second_factor: bool = False,
+) -> str:
     """Return a console sign-in link for a member. `subject` is the member's email address or user name.
 
     If `group` is given, the member is first put in that permission group, and is created if necessary.
     """
-    from runlane.workspaces import api_keys, members, sessions
+    from runlane.bus.audit import AuditContext
+    from runlane.workspaces import api_keys, members, second_factors, sessions
     from runlane.workspaces import service as workspace_service
 
     async def operation(conn: "Connection") -> str:
@@ -266,6 +287,8 @@ async def create_sign_in_link(settings: "Settings", workspace: str, subject: str
         if group is not None:
             await members.save_member(conn, workspace_id, subject, group)
         member = await members.find_member(conn, workspace_id, subject)
+        if reset_second_factor:
+            await second_factors.reset(conn, member, None, AuditContext())
         return await sessions.create_link(conn, member, settings.browser_url, pepper)
 
     return await in_transaction(settings, operation)

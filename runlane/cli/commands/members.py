@@ -15,6 +15,7 @@ group_app = typer.Typer(no_args_is_help=True, help="Manage the permission groups
 
 _COLUMNS: Final = (
     Column("ID", "id"), Column("NAME", "name"), Column("GROUP", "group"), Column("STATUS", "status"),
+    Column("2FA", "has_second_factor"),
     Column("LAST SIGN-IN", "signed_in_at"), Column("INVITATION EXPIRES", "invitation_expires_at"),
     Column("INVITED BY", "invited_by"),
 )  # fmt: skip
@@ -88,13 +89,19 @@ def list_sessions(limit: Limit = 50, as_json: JsonFlag = False) -> None:
 @session_app.command("end")
 def end_session(
     session: Annotated[str, typer.Argument(help="Session ID, from `runlane admin session list`.")],
+    everywhere: Annotated[
+        bool, typer.Option("--everywhere", help="Also end the member's other sessions and unused links.")
+    ] = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """End a console session."""
     with open_client() as client:
-        result = client.delete(f"/v1/sessions/{client.resolve('/v1/sessions', session)}", reason)
-    print_result(result, f"Ended a session of {result['member']}.", as_json=as_json)
+        path = f"/v1/sessions/{client.resolve('/v1/sessions', session)}"
+        params = {"everywhere": everywhere, **({"reason": reason} if reason else {})}
+        result = client.request("DELETE", path, params=params)
+    ended = "all sessions" if everywhere else "a session"
+    print_result(result, f"Ended {ended} of {result['member']}.", as_json=as_json)
 
 
 @group_app.command("list")

@@ -26,6 +26,7 @@ workspaces = table(
     required("allowed_networks", ARRAY(CIDR), default="'{}'"),  # Non-public networks that targets may be in.
     required("max_open_runs", sa.Integer, default="100"),
     required("shared_slot_share", sa.REAL, default="0.5"),
+    required("requires_second_factor", sa.Boolean, default="false"),
     created_at(),
     nullable("deleted_at", Timestamp),  # The row stays, because events and the audit log refer to it.
     nullable("purged_at", Timestamp),  # When a sweep last finished removing its data.
@@ -78,6 +79,9 @@ sessions = table(
     required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("active_at", Timestamp, default=NOW),  # The last request, not counting live updates.
     required("used_password", sa.Boolean, default="false"),
+    nullable("code_verified_at", Timestamp),  # When a code last confirmed an action.
+    required("failures", sa.Integer, default="0"),  # Consecutive wrong passwords when confirming actions.
+    nullable("blocked_until", Timestamp),
     required("expires_at", Timestamp),
     nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
@@ -100,7 +104,7 @@ sign_in_links = table(
     index("sign_in_links_by_member", "workspace_id, member_id"),
 )
 
-# A member's password and optional second factor. The API role cannot read the hash or ciphertext.
+# A member's password. The API role cannot read the hash.
 passwords = table(
     "passwords",
     uuid_pk(),
@@ -111,10 +115,23 @@ passwords = table(
     nullable("max_scopes", ARRAY(sa.Text)),
     required("failures", sa.Integer, default="0"),  # Consecutive failed attempts.
     nullable("blocked_until", Timestamp),
-    nullable("key_id", sa.Text),  # With nonce and ciphertext, the encrypted TOTP key.
-    nullable("nonce", sa.LargeBinary),
-    nullable("ciphertext", sa.LargeBinary),
-    required("totp_step", sa.BigInteger, default="0"),  # Of the last accepted code, to prevent its reuse.
+    unique("workspace_id", "member_id"),
+    tenant_fk("member_id", "members", ondelete="CASCADE"),
+)
+
+# A member's authenticator app and recovery codes. The API role cannot read the ciphertext.
+second_factors = table(
+    "second_factors",
+    uuid_pk(),
+    workspace_id(),
+    required("member_id", sa.Uuid),
+    required("key_id", sa.Text),  # With nonce and ciphertext, the encrypted TOTP key.
+    required("nonce", sa.LargeBinary),
+    required("ciphertext", sa.LargeBinary),
+    required("totp_step", sa.BigInteger),  # Of the last accepted code, to prevent its reuse.
+    required("recovery_digests", ARRAY(sa.LargeBinary), default="'{}'"),  # SHA-256 of each unused code.
+    required("failures", sa.Integer, default="0"),  # Consecutive failed attempts.
+    nullable("blocked_until", Timestamp),
     unique("workspace_id", "member_id"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
 )

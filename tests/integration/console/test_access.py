@@ -11,6 +11,7 @@ from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import (
     ConsoleClient,
     anonymous,
+    any_path,
     form_values,
     select,
     signed_in,
@@ -29,10 +30,6 @@ SELECT (SELECT count(*) FROM outbox WHERE workspace_id = $1 AND data::text NOT L
 _REFUSALS: Final = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'member.request_refused'"
 
 
-def any_path(path: str) -> str:
-    return re.sub(r"\{.*?\}", lambda match: "0" * 32 if "uuid" in match[0] else "1", path)
-
-
 async def csrf_of(client: ConsoleClient) -> dict[str, list[str]]:
     return {"_csrf": form_values(await client.open("/account/theme"))["_csrf"]}
 
@@ -45,6 +42,7 @@ def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> 
         "/account/password",
         "/account/totp/add",
         "/account/totp/remove",
+        "/account/recovery-codes",
         "/account/sessions/{own_session_id:uuid}/end",
         "/account/theme",
         "/account/sign-out",

@@ -181,8 +181,14 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
 """In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
 UPLOADS: Final = {"/runs/import", "/advisories/sources/upload"}
 DOWNLOADS: Final = {"/audit/export", "/report"}
-NEED_CODES: Final = {"/account/totp/add", "/account/totp/remove"}
-"""Covered by `test_passwords.py`."""
+NEED_CODES: Final = {
+    "/account/totp/add",
+    "/account/totp/remove",
+    "/account/recovery-codes",
+    "/members/second-factor",
+    "/members/{member_id:uuid}/reset-second-factor",
+}
+"""Covered by `test_second_factors.py`."""
 
 
 @pytest.mark.slow

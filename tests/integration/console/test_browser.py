@@ -12,7 +12,7 @@ from playwright.async_api import Browser, Locator, Page, expect
 from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.console import browser
 from tests.support.console.browser import press
-from tests.support.console.client import MEMBER, PASSWORD, create_link
+from tests.support.console.client import MEMBER, PASSWORD, create_link, totp_code
 from tests.support.console.pages import CONTENT
 from tests.support.console.seed import HOSTILE, STEPS, FakeScanner, fill_path, run_lanes, seed_workspace
 from tests.support.link import Link
@@ -115,6 +115,33 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
         await press(tab.find("Download report", "dialog"))
     report = json.loads((await (await started.value).path()).read_text())
     assert "Directory listing enabled" in {finding["name"] for finding in report["findings"]}
+
+
+async def test_second_factor_from_setup_to_a_sign_in_link(api: ApiHarness, caller: Caller, tab: Tab) -> None:
+    page = tab.page
+    await tab.open("/account")
+    await tab.find("Set up second factor").click()
+    await page.get_by_label("Code for this key").fill(totp_code(await page.inner_text(".preview code")))
+    await page.get_by_label("Your password").fill(PASSWORD)
+    await page.keyboard.press("Enter")
+    await expect(page.locator("h1")).to_have_text("Second factor added")
+    codes = (await page.inner_text("pre")).split()
+
+    await tab.open("/members")
+    await tab.find("2FA policy").click()
+    await page.get_by_label("Require a second factor").check()
+    await page.get_by_label("Your password").fill(PASSWORD)
+    await page.get_by_label("Authenticator code").fill(codes[0])
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".badges")).to_have_text("2FA is required")
+
+    await tab.find("Sign out", "nav").click()
+    await tab.find("Sign out", "dialog").click()
+    await expect(page.locator("h1")).to_have_text("Sign in")
+    await page.goto(await create_link(api, caller.workspace_id, origin=tab.origin))
+    await page.get_by_label("Authenticator code").fill(codes[1])
+    await page.keyboard.press("Enter")
+    await expect(page.locator("h1")).to_have_text("Overview")
 
 
 async def test_recovery_needs_confirmation_and_permission(

@@ -219,6 +219,21 @@ async def test_sessions_are_listed_and_ended_from_the_cli(
     assert await api.pool.fetchval("SELECT count(*) FROM outbox WHERE data ->> 'action' = 'session.end'") == 1
 
 
+async def test_administrator_ends_all_sessions_of_a_member(
+    api: ApiHarness, caller: Caller, eve: ConsoleClient, tmp_path: Path
+) -> None:
+    async with (
+        served(api.app) as url,
+        signed_in(api, caller.workspace_id, "owners", EVE) as second,
+        signed_in(api, caller.workspace_id, "admins", RAY) as ray,
+    ):
+        listed = (await caller.http.get("/v1/sessions")).json()["items"]
+        session_id = next(session["id"] for session in listed if session["member"] == EVE)
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
+        assert (await terminal.run("admin", "session", "end", session_id, "--everywhere")).code == 0
+        assert [await is_signed_in(browser) for browser in (eve, second, ray)] == [False, False, True]
+
+
 @pytest.mark.parametrize("path", ["/jobs/{}/tail", "/events/stream", "/notifications/stream"])
 async def test_every_stream_ends_with_its_key(
     api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch, path: str

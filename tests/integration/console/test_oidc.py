@@ -27,6 +27,7 @@ from tests.support.console.client import (
     ORIGIN,
     PASSWORD,
     ConsoleClient,
+    add_second_factor,
     anonymous,
     create_link,
     new_password,
@@ -239,8 +240,31 @@ async def test_password_cannot_bypass_the_provider(api: ApiHarness, caller: Call
         assert (await member.submit("/account/password", new_password())).status_code == 409
         await api.pool.execute(
             "INSERT INTO passwords (workspace_id, member_id, hash) SELECT workspace_id, id, $1 FROM members",
-            await hash_new_password(PASSWORD, PASSWORD, MEMBER),
+            await hash_new_password(PASSWORD, PASSWORD, MEMBER, "ours"),
         )
         assert (
             await visitor.submit("/sign-in", {"name": MEMBER, "secret_password": PASSWORD})
         ).status_code == 401
+
+
+async def test_provider_does_not_replace_a_required_second_factor(
+    api: ApiHarness, caller: Caller, provider: Provider
+) -> None:
+    await create_link(api, caller.workspace_id)
+    await api.pool.execute("UPDATE workspaces SET requires_second_factor = true")
+    async with anonymous(api) as first, anonymous(api) as second:
+        assert "requires a second factor" in text_of(await first.open(await provider.authorize(first)))
+        app = await add_second_factor(api, first)
+
+        form = await second.http.get(await provider.authorize(second))
+        for code in ("", "wrong"):
+            assert (await second.submit(form, {"secret_code": code})).status_code == 401
+        assert text_of(await second.submit(form, {"secret_code": await app.code()}), "h1") == "Account"
+
+
+async def test_another_site_cannot_start_a_sign_in(api: ApiHarness) -> None:
+    async with anonymous(api) as browser:
+        for site, status in (("cross-site", 200), ("same-site", 200), ("same-origin", 303)):
+            headers = {"Sec-Fetch-Site": site}
+            response = await browser.http.get("/sign-in/oidc", headers=headers, follow_redirects=False)
+            assert response.status_code == status

@@ -113,7 +113,7 @@ async def test_responses_without_a_session_have_security_headers(api: ApiHarness
 async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
     cases = {
         f"{path.partition('?')[0]}?colour=red": "colour"
-        for path in links_of(await console.open("/"), "#navigation a")
+        for path in links_of(await console.open("/"), "#navigation a:not([data-dialog])")
     }
     cases |= {
         "/runs?status=sleepy": "status",

@@ -1,15 +1,12 @@
-"""Sign-in with a password and a second factor: setup, throttling, recovery and revocation."""
+"""Sign-in with a password: strength, throttling, recovery and revocation."""
 
 import asyncio
-import time
 
 import asyncpg
-import httpx2
 import pytest
 
-from runlane.core.crypto import Keyring
-from runlane.core.errors import Unauthenticated
-from runlane.workspaces import passwords
+from runlane.core.errors import Invalid, Unauthenticated
+from runlane.workspaces import attempts, passwords
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import (
     MEMBER,
@@ -17,11 +14,13 @@ from tests.support.console.client import (
     ConsoleClient,
     anonymous,
     create_link,
-    form_values,
     links_of,
     new_password,
+    select,
+    sign_in,
     signed_in,
     text_of,
+    use_link,
 )
 
 pytestmark = pytest.mark.integration
@@ -30,32 +29,51 @@ OTHER = "quite another phrase"
 BO = "bo@acme.test"
 
 
-async def use_link(api: ApiHarness, link: str, password: str = PASSWORD) -> httpx2.Response:
-    async with anonymous(api) as client:
-        return await client.submit(f"/sign-in?{link.partition('?')[2]}", new_password(password))
+@pytest.mark.parametrize(
+    "password",
+    [
+        *("123456789012", "qwertyuiop12", "administrator", "1qaz2wsx3edc", "correcthorsebatterystaple"),
+        *("CorrectHorseBatteryStaple", "P@ssw0rd1234", "ab" * 40, "x7#kQ9!vLm2", f"{PASSWORD} " * 11),
+        *("Runlane12345", "Runl4neRunl4ne", "okonkwo@zephyrix.test", "Zephyrix2026!", "quillbrook123"),
+    ],
+)
+async def test_short_leaked_and_contextual_passwords_are_refused(password: str) -> None:
+    with pytest.raises(Invalid):
+        await passwords.hash_new_password(password, password, "okonkwo@zephyrix.test", "Quillbrook")
 
 
-async def sign_in(api: ApiHarness, password: str = PASSWORD, name: str = MEMBER, **values: str) -> str:
-    """Return the name, workspace and group of the signed-in member, or else the error."""
-    async with anonymous(api) as client:
-        response = await client.submit("/sign-in", {"name": name, "secret_password": password, **values})
-    assert password not in response.text
-    return text_of(response, ".account, [role=alert]")
+@pytest.mark.parametrize("password", ["831705946217350", "mossyladderquince", "雨の日に青い傘を二本なくした"])
+async def test_password_needs_no_mix_of_characters(password: str) -> None:
+    assert await passwords.hash_new_password(password, password, MEMBER, "ours")
 
 
-async def add_second_factor(console: ConsoleClient) -> tuple[str, str]:
-    """Set a password and a second factor. Return the code that was used, and the next one."""
+async def test_long_password_must_match_exactly(api: ApiHarness, console: ConsoleClient) -> None:
+    password = f" {PASSWORD} ".ljust(passwords.MAX_LENGTH - 1, "x") + " "
+    await console.submit("/account/password", new_password(password))
+
+    for altered in (password.strip(), password.upper(), password[:72], f"{password}x"):
+        assert "incorrect" in await sign_in(api, altered)
+    assert MEMBER in await sign_in(api, password)
+
+
+async def test_inputs_are_masked_and_suit_password_managers(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
     await console.submit("/account/password", new_password())
-    form = await console.open(f"/account/totp/add?secret_key={'A' * 32}")
-    [key], now = form_values(form)["secret_key"], int(time.time())
-    assert key == text_of(form, ".preview code") != "A" * 32
-    used, following = (passwords.build_totp(key).generate(now + ahead).decode() for ahead in (0, 30))
-    form = await console.submit(form, {"secret_password": PASSWORD, "secret_code": "wrong"})
-    assert "code is incorrect" in text_of(form)
-    assert "factor added" in text_of(
-        await console.submit(form, {"secret_password": PASSWORD, "secret_code": used})
-    )
-    return used, following
+    for path in ("/sign-in", await create_link(api, caller.workspace_id), "/account/password", "/keys/new"):
+        inputs = select(await console.open(path), "input[name^=secret]:not([name=secret_code])")
+        kinds = {(node.attributes["type"], node.attributes["autocomplete"]) for node in inputs}
+        assert kinds
+        assert kinds <= {("password", "current-password"), ("password", "new-password")}
+
+
+async def test_new_member_has_no_default_password(api: ApiHarness, caller: Caller) -> None:
+    await create_link(api, caller.workspace_id, subject="admin")
+    async with anonymous(api) as visitor:
+        for password in ("", "admin"):
+            response = await visitor.submit("/sign-in", {"name": "admin", "secret_password": password})
+            assert response.status_code == 401
+    assert not await api.pool.fetch("SELECT FROM passwords")
 
 
 async def test_invitee_sets_a_password_that_ends_with_the_membership(api: ApiHarness, caller: Caller) -> None:
@@ -83,7 +101,7 @@ async def test_concurrent_guesses_block_the_password_without_revealing_it(
         await sign_in(api, name="nobody")
     }
     audited = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'member.sign_in_failed'"
-    assert await api.pool.fetchval(audited) == passwords.MAX_FAILURES
+    assert await api.pool.fetchval(audited) == attempts.MAX_FAILURES
     await api.pool.execute("UPDATE passwords SET blocked_until = now()")
     assert MEMBER in await sign_in(api)
     assert await api.pool.fetchval("SELECT failures FROM passwords") == 0
@@ -94,10 +112,11 @@ async def test_change_needs_the_current_password_and_ends_other_sessions(
 ) -> None:
     await console.submit("/account/password", new_password())
     assert MEMBER in await sign_in(api)
-    in_flight = await passwords.verify(api.pool, passwords.Credentials(MEMBER, PASSWORD), Keyring())
+    in_flight = await passwords.verify(api.pool, MEMBER, PASSWORD)
 
-    assert (await console.submit("/account/password", new_password(OTHER))).status_code == 401
-    assert await api.pool.fetchval("SELECT failures FROM passwords") == 1
+    assert (await console.submit("/account/password", new_password(OTHER))).status_code == 422
+    wrong = await console.submit("/account/password", {"secret_password": OTHER, **new_password(OTHER)})
+    assert wrong.status_code == 401
     changed = await console.submit("/account/password", {"secret_password": PASSWORD, **new_password(OTHER)})
 
     assert "Password saved" in text_of(changed)
@@ -109,38 +128,10 @@ async def test_change_needs_the_current_password_and_ends_other_sessions(
             await passwords.redeem(conn, in_flight)
 
 
-async def test_code_is_required_and_works_once(api: ApiHarness, console: ConsoleClient) -> None:
-    used, code = await add_second_factor(console)
-
-    assert "incorrect" in await sign_in(api)
-    assert "incorrect" in await sign_in(api, secret_code=used)
-    assert "incorrect" in await sign_in(api, OTHER, secret_code=code)
-    results = await asyncio.gather(*(sign_in(api, secret_code=code) for _ in range(2)))
-    assert sorted(MEMBER in result for result in results) == [False, True]
-
-
-async def test_removing_the_second_factor_needs_a_code(api: ApiHarness, console: ConsoleClient) -> None:
-    _, code = await add_second_factor(console)
-
-    assert (await console.submit("/account/totp/remove", {"secret_password": PASSWORD})).status_code == 401
-    await console.submit("/account/totp/remove", {"secret_password": PASSWORD, "secret_code": code})
-    assert MEMBER in await sign_in(api)
-
-
-async def test_second_factor_survives_key_rotation(api: ApiHarness, console: ConsoleClient) -> None:
-    _, code = await add_second_factor(console)
-    keys = ["n" * 32, *api.settings.secret_key_texts]
-    async with api.pool.acquire() as conn, conn.transaction():
-        assert await passwords.reencrypt_totp_keys(conn, Keyring.from_passphrases(keys)) == 1
-
-    credentials = passwords.Credentials(MEMBER, PASSWORD, code)
-    assert (await passwords.verify(api.pool, credentials, Keyring.from_passphrases(keys[:1]))).has_totp
-
-
-async def test_new_link_recovers_a_blocked_account_with_a_lost_second_factor(
+async def test_new_link_recovers_a_blocked_password(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
-    await add_second_factor(console)
+    await console.submit("/account/password", new_password())
     await api.pool.execute("UPDATE passwords SET blocked_until = now() + interval '15 minutes'")
 
     await use_link(api, await create_link(api, caller.workspace_id), OTHER)

@@ -151,4 +151,5 @@ async def test_limits_and_shares_are_set_on_the_command_line(
         "allow_shared": True,
         "shared_slot_share": 0.25,
         "max_open_runs": 100,
+        "requires_second_factor": False,
     }

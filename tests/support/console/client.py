@@ -1,5 +1,7 @@
 """A signed-in HTTP client that submits console forms as a browser without JavaScript does."""
 
+import re
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -9,7 +11,7 @@ from uuid import UUID
 import httpx2
 from selectolax.lexbor import LexborHTMLParser, LexborNode
 
-from runlane.workspaces import members, sessions
+from runlane.workspaces import members, second_factors, sessions
 from tests.support.api_harness import ApiHarness
 
 ORIGIN: Final = "http://localhost"
@@ -19,6 +21,11 @@ PASSWORD: Final = "violet kettle on a hill"
 
 def new_password(password: str = PASSWORD) -> dict[str, str]:
     return {"secret_new": password, "secret_repeated": password}
+
+
+def any_path(path: str) -> str:
+    """Fill a route's parameters with values that name nothing."""
+    return re.sub(r"\{.*?\}", lambda match: "0" * 32 if "uuid" in match[0] else "1", path)
 
 
 def select(response: httpx2.Response, selector: str) -> list[LexborNode]:
@@ -97,3 +104,49 @@ async def signed_in(
         response = await client.submit(await create_link(api, workspace_id, group, subject))
         assert text_of(response, "h1") == "Overview", text_of(response)
         yield client
+
+
+async def use_link(api: ApiHarness, link: str, password: str = PASSWORD, **values: str) -> httpx2.Response:
+    """Open a sign-in link in a new browser, and set a password unless it is empty."""
+    async with anonymous(api) as client:
+        return await client.submit(f"/sign-in?{link.partition('?')[2]}", new_password(password) | values)
+
+
+async def sign_in(api: ApiHarness, password: str = PASSWORD, name: str = MEMBER, **values: str) -> str:
+    """Return the name, workspace and group of the signed-in member, or else the error."""
+    async with anonymous(api) as client:
+        response = await client.submit("/sign-in", {"name": name, "secret_password": password, **values})
+    assert password not in response.text
+    return text_of(response, ".account, [role=alert]")
+
+
+def totp_code(key: str) -> str:
+    return second_factors.build_totp(key).generate(int(time.time())).decode()
+
+
+@dataclass(frozen=True, slots=True)
+class Authenticator:
+    """A member's second factor. `first_code` was used to add it."""
+
+    api: ApiHarness
+    key: str
+    first_code: str
+    recovery_codes: list[str]
+
+    async def code(self) -> str:
+        """Return a code that counts as unused, without waiting for the next one."""
+        await self.api.pool.execute("UPDATE second_factors SET totp_step = 0")
+        return totp_code(self.key)
+
+    async def credentials(self) -> dict[str, str]:
+        return {"secret_password": PASSWORD, "secret_code": await self.code()}
+
+
+async def add_second_factor(api: ApiHarness, console: ConsoleClient, **values: str) -> Authenticator:
+    """Add or replace the second factor of a member who has no password or `PASSWORD`."""
+    form = await console.open("/account/totp/add")
+    [key] = form_values(form)["secret_key"]
+    code = totp_code(key)
+    added = await console.submit(form, {"secret_password": PASSWORD, "secret_new_code": code, **values})
+    assert text_of(added, "h1") == "Second factor added", text_of(added)
+    return Authenticator(api, key, code, text_of(added, "pre").split())
