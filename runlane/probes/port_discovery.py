@@ -10,7 +10,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from runlane.probes.egress import NO_ROUTE_ERRNOS, Egress
+from runlane.probes.egress import Egress
 
 INITIAL_TIMEOUT_S: Final = 0.9
 """The timeout until a round trip has been measured. The kernel would repeat the SYN after 1 s."""
@@ -26,7 +26,6 @@ EXHAUSTED_RETRY_S: Final = 0.1
 """The retry delay when the process is out of file descriptors or buffers."""
 
 _MAX_CATCH_UP_S: Final = 0.1
-_FILTERED_ERRNOS: Final = NO_ROUTE_ERRNOS | {errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.EACCES, errno.EPERM}
 _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
 
 
@@ -86,10 +85,8 @@ class PortDiscovery:
         except ConnectionRefusedError:
             self.closed.add(port)
         except OSError as error:
-            if isinstance(error, TimeoutError) or error.errno in _FILTERED_ERRNOS:
-                return False
             if not isinstance(error, ConnectionError) and error.errno != errno.ENOTCONN:
-                raise
+                return False  # A timeout, or one of the many errors that an ICMP message can cause.
             self.open.add(port)  # The server accepted the connection and reset it at once.
         self.silent.discard(port)
         # The estimate rises at once and falls slowly, because a short timeout loses ports.

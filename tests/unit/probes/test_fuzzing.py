@@ -25,6 +25,7 @@ from unittest.mock import patch
 import brotli
 import dns.message
 import dns.nameserver
+import dns.query
 import orjson
 import pytest
 
@@ -203,7 +204,10 @@ async def read_transfer(data: bytes) -> None:
 
 async def read_dns_answer(data: bytes) -> None:
     async def answer(*_: object, **__: object) -> dns.message.Message:
-        return dns.message.from_wire(data)
+        response = dns.message.from_wire(data)
+        if not isinstance(response, dns.message.QueryMessage):
+            raise dns.query.BadResponse  # As the replaced method does for another opcode.
+        return response
 
     resolver = Resolver(("127.0.0.1", 53))
     with patch.object(dns.nameserver.Do53Nameserver, "async_query", answer), suppress(DnsLookupError):

@@ -1,6 +1,8 @@
 """A limit or an error costs only its own part of a job, and the job's result names it."""
 
+import errno
 import gzip
+import socket
 import ssl
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -13,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from runlane.probes import banners, dnsprobe, netcheck, portprobe, responses, webcheck, webcrawl, webprobe
+from runlane.probes.egress import Egress
 from runlane.probes.identification import ServiceIdentifier
 from runlane.probes.job import Omissions, ProbeResult, RunJob
 from runlane.probes.network_checks import check_certificate
@@ -146,6 +149,25 @@ async def test_error_on_one_port_keeps_the_others(tmp_path: Path, monkeypatch: p
         JobReason.PARTLY_FAILED,
         f"{HOST}:{bad.port}: Failed with KeyError: 18.",
     )
+
+
+@pytest.mark.parametrize("code", [errno.ENOPROTOOPT, errno.EPROTO, errno.ENONET])
+async def test_connection_error_on_one_port_keeps_the_others(
+    monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    connect = Egress.connect_now
+
+    async def reject_first_port(self: Egress, address: str, port: int, timeout_s: float) -> socket.socket:
+        if port == 1:
+            raise OSError(code, "Rejected by ICMP")
+        return await connect(self, address, port, timeout_s)
+
+    monkeypatch.setattr(Egress, "connect_now", reject_first_port)
+    async with serve_http(lambda _: page("")) as server:
+        records, done = await run_job(portprobe.run_job, {"host": HOST}, ports=f"1,{server.port}")
+
+    assert [record["port"] for record in records] == [server.port]
+    assert (done.reason, done.coverage["inconclusive"]) == (JobReason.SILENT_PORTS, "1")
 
 
 async def test_error_in_a_protocol_check_keeps_the_others(
