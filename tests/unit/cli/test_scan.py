@@ -189,6 +189,13 @@ def test_matching_finding_outranks_a_failed_run() -> None:
     assert exit_code(report, ["critical"], allow_incomplete=True) == 7
 
 
+def test_fail_on_counts_a_checks_guess_only_on_request() -> None:
+    finding = {"severity": "low", "verdict": None, "is_exploited": False, "tags": ["possible"]}
+
+    assert exit_code(scan_report(findings=[finding]), ["low"]) == 0
+    assert exit_code(scan_report(findings=[finding]), ["low", "possible"]) == 10
+
+
 @pytest.mark.parametrize(
     ("fail_on", "verdict", "code"),
     [
