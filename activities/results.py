@@ -352,6 +352,7 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
         coverage=dict(attempt.coverage),
         records=parsed.records,
         reason=attempt.reason,
+        error=attempt.error,
         rejections=parsed.reasons,
     )
 

@@ -120,6 +120,9 @@ class SweepActivities:
             SweepPart.STALE_INVENTORY: paged(
                 staleness.find_unconfirmed, staleness.mark_stale, days=periods.stale_days
             ),
+            SweepPart.UNREACHABLE_FINDINGS: paged(
+                triage.find_long_unreachable, triage.close_unreachable, days=periods.unreachable_days
+            ),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
             SweepPart.STAGED_RESULTS: self._remove_results,
             SweepPart.STAGED_OBJECTS: self._remove_objects,

@@ -471,6 +471,9 @@ class Settings(BaseSettings):
     inventory_stale_days: int = Field(
         30, ge=1, le=36_500, description="Days after which unconfirmed inventory entries are marked stale."
     )
+    inventory_unreachable_days: int = Field(
+        30, ge=1, le=36_500, description="Days after which an unreachable finding is closed."
+    )
     retention_work_days: int = Field(7, ge=1, description="Days before finished work items are archived.")
     retention_jobs_days: int = Field(
         180, ge=1, description="Days to keep finished jobs with their attempts and error logs."
@@ -684,6 +687,7 @@ class Settings(BaseSettings):
             notifications_days=self.retention_notifications_days,
             statistics_days=self.retention_statistics_days,
             stale_days=self.inventory_stale_days,
+            unreachable_days=self.inventory_unreachable_days,
             work_days=self.retention_work_days,
         )
 

@@ -21,7 +21,7 @@ _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "expiring",
+    "expiring unreachable",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded",

@@ -176,7 +176,7 @@ async def triage_finding(
 ) -> TriageResponse:
     """Set a finding's status, severity, assignee or due date, or comment on it.
 
-    Later scans change none of these, except that they resolve an open finding and reopen a resolved one.
+    Later scans change only the status, and not that of an accepted or false positive finding.
     """
     return await _triage(access, body, [finding_id])
 

@@ -20,7 +20,9 @@ from runlane.workspaces.api_keys import Principal
 
 Severity = Literal["info", "low", "medium", "high", "critical"]
 Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
-StatusFilter = Literal["open", "confirmed", "resolved", "accepted", "false_positive", "any"]
+StatusFilter = Literal[
+    "open", "confirmed", "unreachable", "resolved", "closed", "accepted", "false_positive", "any"
+]
 SearchText = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 
 
@@ -215,7 +217,11 @@ class Finding(_AssetEntry):
     triage: TriageDecision | None = Field(
         description="The manual triage decision. Null if a scan set the status."
     )
+    status_reason: str | None = Field(description="Why the latest scan neither saw it nor proved a fix.")
+    rechecked_at: datetime | None = Field(description="When a scan last looked for it without finding it.")
+    unreachable_at: datetime | None
     resolved_at: datetime | None
+    closed_at: datetime | None
     assignee: str | None
     due_on: date | None
     is_overdue: bool
@@ -401,6 +407,8 @@ class TriageRequest(RequestModel):
             raise ValueError("Nothing to change. Give a status, severity, assignee, due date or comment.")
         if "status" in given and self.status is None:
             raise ValueError("The status cannot be null. Omit it to keep it.")
+        if self.status is FindingStatus.UNREACHABLE:
+            raise ValueError("Only a scan can set the status unreachable. Use closed.")
         if "accepted_until" in given and self.status is not FindingStatus.ACCEPTED:
             raise ValueError("Only an accepted risk can expire. Set the status to accepted.")
         if (self.status or self.severity_override) and not self.reason:

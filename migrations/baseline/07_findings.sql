@@ -18,12 +18,17 @@ CREATE TABLE vulnerabilities (
   reference_urls text[] NOT NULL DEFAULT '{}',
   cwe text[] NOT NULL DEFAULT '{}',
   status text NOT NULL DEFAULT 'open'
-    CHECK (status IN ('open', 'confirmed', 'resolved', 'accepted', 'false_positive')),
+    CHECK (status IN ('open', 'confirmed', 'unreachable', 'resolved', 'closed', 'accepted', 'false_positive')),
+  status_reason text,
+  witness jsonb CHECK (jsonb_typeof(witness) = 'object'),
   triage jsonb CHECK (jsonb_typeof(triage) = 'object'),
   first_seen timestamptz NOT NULL,
   last_seen timestamptz NOT NULL,
   missed integer NOT NULL DEFAULT 0,
+  rechecked_at timestamptz,
+  unreachable_at timestamptz,
   resolved_at timestamptz,
+  closed_at timestamptz,
   port integer CHECK (port BETWEEN 1 AND 65535),
   protocol text CHECK (protocol IN ('tcp', 'udp')),
   discriminator text,
@@ -57,7 +62,8 @@ CREATE TABLE vulnerabilities (
     GENERATED ALWAYS AS (coalesce(severity_override, severity)) STORED,
   group_key text NOT NULL GENERATED ALWAYS AS (left(coalesce(upgrade, check_id), 250)) STORED,
   observed_id uuid
-    GENERATED ALWAYS AS (CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id END) STORED,
+    GENERATED ALWAYS AS (CASE WHEN verdict IS NULL THEN id
+                              WHEN status <> 'resolved' AND status <> 'closed' THEN service_id END) STORED,
   risk integer NOT NULL GENERATED ALWAYS AS (
     (status IN ('open', 'confirmed'))::int * 10000000 + (verdict IS DISTINCT FROM 'possible')::int * 2000000
     + is_exploited::int * 1000000
@@ -67,6 +73,8 @@ CREATE TABLE vulnerabilities (
   UNIQUE (workspace_id, fingerprint),
   CHECK (first_seen <= last_seen),
   CHECK ((status = 'resolved') = (resolved_at IS NOT NULL)),
+  CHECK ((status = 'unreachable') = (unreachable_at IS NOT NULL)),
+  CHECK ((status = 'closed') = (closed_at IS NOT NULL)),
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id)
     ON DELETE SET NULL (service_id),
@@ -85,6 +93,7 @@ CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, i
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);
 CREATE INDEX vulnerabilities_assigned ON vulnerabilities (assignee_id, risk, id) WHERE assignee_id IS NOT NULL;
 CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id) WHERE due_on IS NOT NULL;
+CREATE INDEX vulnerabilities_unreachable ON vulnerabilities (unreachable_at) WHERE unreachable_at IS NOT NULL;
 CREATE INDEX vulnerabilities_accepted ON vulnerabilities (accepted_until) WHERE accepted_until IS NOT NULL;
 
 CREATE TABLE finding_activity (
@@ -105,7 +114,10 @@ BEGIN
   INSERT INTO finding_activity (workspace_id, finding_id, changes, comment)
   VALUES (NEW.workspace_id, NEW.id, jsonb_build_object('status', NEW.status),
           CASE WHEN NEW.status = 'resolved' THEN 'No longer detected.'
-               WHEN OLD.status = 'resolved' THEN 'Detected again.'
+               WHEN NEW.status = 'unreachable' THEN NEW.status_reason
+               WHEN NEW.status = 'closed' THEN 'It stayed unreachable. No fix was verified.'
+               WHEN OLD.status = 'unreachable' THEN 'Reachable again.'
+               WHEN OLD.status IN ('resolved', 'closed') THEN 'Detected again.'
                ELSE 'The risk was accepted until ' || OLD.accepted_until || '.' END);
   RETURN NULL;
 END $$;

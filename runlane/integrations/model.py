@@ -60,8 +60,8 @@ CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind
 """Chats and email. Only these receive a burst of events as a digest."""
 
 TRIAGED: Final = "vulnerability.status.updated"
-_CLOSING_EVENTS: Final = ("vulnerability.resolved", TRIAGED)
-_CLOSED_STATUSES: Final = ("resolved", "accepted", "false_positive")
+_CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
+_CLOSED_STATUSES: Final = ("resolved", "closed", "accepted", "false_positive")
 _FINDING_PREFIX: Final = "vulnerability."
 
 

@@ -57,6 +57,7 @@ _TICKET_CHANGES: Final = {
     EVENT_CATALOG.vulnerability.detected.name: None,
     EVENT_CATALOG.vulnerability.reopened.name: EVENT_CATALOG.integration.ticket.updated,
     EVENT_CATALOG.vulnerability.resolved.name: EVENT_CATALOG.integration.ticket.closed,
+    EVENT_CATALOG.vulnerability.closed.name: EVENT_CATALOG.integration.ticket.closed,
     TRIAGED: EVENT_CATALOG.integration.ticket.updated,
 }
 """The event types that trackers synchronize, and their effect on an existing ticket."""

@@ -32,7 +32,7 @@ from runlane.db.tables import (
 )
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.events.payloads.base import FindingSeverity
 from runlane.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
 from runlane.knowledge import cvss, matching
@@ -43,7 +43,7 @@ from runlane.knowledge.model import digest
 from runlane.knowledge.session import Session, find_settings, write_session
 from runlane.knowledge.software import Fingerprint, Software, identify
 from runlane.knowledge.versions import Scheme, parse_version
-from runlane.registry.inventory.triage import IS_OPEN
+from runlane.registry.inventory.triage import IS_OPEN, IS_UNSETTLED
 from runlane.registry.inventory.upserts import to_json
 
 SERVICES_PER_WRITE: Final = 50
@@ -101,6 +101,7 @@ class _State:
     product: str
     check_id: str
     severity: FindingSeverity
+    status: str
     is_closed: bool
     is_active: bool  # Open, and more than `possible`.
 
@@ -187,7 +188,7 @@ async def _load_services(session: Session, conditions: Sequence[Condition]) -> l
 _SCANNER_FINDINGS: Final = """
 SELECT id, service_id, cve, is_exploited, epss_score FROM vulnerabilities
 WHERE workspace_id = $1 AND asset_id = ANY ($2) AND verdict IS NULL AND cve <> '{}'
-  AND status NOT IN ('resolved', 'false_positive')
+  AND status NOT IN ('resolved', 'closed', 'false_positive')
 """
 # Waiting for a merge's lock could deadlock. Its run ends with another match.
 _PRIORITIZE: Final = """
@@ -297,10 +298,11 @@ _SHARED: Final = [each.name for each in fields(_Exposure)]
 _COLUMNS: Final = f"asset_id, service_id, port, protocol, fingerprint, {', '.join(_SHARED)}"
 _LAST_SEEN: Final = "greatest(v.first_seen, (SELECT last_seen FROM asset_services WHERE id = v.service_id))"
 
-# A user's "resolved" stands until a later scan still sees the version.
+# A user's "resolved" or "closed" stands until a later scan still sees the version.
 _STATUS: Final = f"""CASE
-  WHEN excluded.verdict = 'fixed' THEN CASE WHEN v.{IS_OPEN} THEN 'resolved' ELSE v.status END
-  WHEN v.status = 'resolved' AND (v.triage IS NULL OR {_LAST_SEEN} > v.resolved_at) THEN 'open'
+  WHEN excluded.verdict = 'fixed' THEN CASE WHEN v.{IS_UNSETTLED} THEN 'resolved' ELSE v.status END
+  WHEN v.status IN ('unreachable', 'resolved', 'closed')
+    AND (v.triage IS NULL OR {_LAST_SEEN} > coalesce(v.resolved_at, v.closed_at)) THEN 'open'
   ELSE v.status END"""
 
 _UPSERT: Final = f"""
@@ -314,31 +316,46 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   status = {_STATUS}, last_seen = {_LAST_SEEN},
   triage = CASE WHEN {_STATUS} = v.status THEN v.triage END,
   resolved_at = CASE WHEN {_STATUS} = 'resolved' THEN coalesce(v.resolved_at, statement_timestamp()) END,
+  closed_at = CASE WHEN {_STATUS} = 'closed' THEN v.closed_at END,
+  unreachable_at = NULL, status_reason = NULL,
   stale_at = CASE WHEN {_LAST_SEEN} = v.last_seen THEN v.stale_at END
-WHERE (v.status, v.last_seen, v.{", v.".join(_SHARED)})
+WHERE v.status_reason IS NOT NULL OR (v.status, v.last_seen, v.{", v.".join(_SHARED)})
   IS DISTINCT FROM ({_STATUS}, {_LAST_SEEN}, excluded.{", excluded.".join(_SHARED)})
-RETURNING v.id, old.status = 'resolved' AS is_reopened,
-  old.id IS NULL OR old.status = 'resolved' OR old.verdict = 'possible'
+RETURNING v.id, old.status IN ('resolved', 'closed') AS is_reopened, old.status = 'unreachable' AS is_back,
+  old.id IS NULL OR old.status IN ('resolved', 'closed') OR old.verdict = 'possible'
     OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank AS is_worse
 """
 
 _IS_UNMATCHED: Final = """workspace_id = $1 AND observed_id = ANY ($2) AND verdict IS NOT NULL
-  AND fingerprint NOT IN (SELECT unnest($3::bytea[])) AND check_id <> ALL ($4)
-  AND service_id || product <> ALL ($5)"""
+  AND fingerprint NOT IN (SELECT unnest($3::bytea[])) AND check_id <> ALL ($4)"""
 
-# A suppressed exposure keeps its triage, in case the version returns.
+# Only another version of the same product proves a fix. `$5` lists the products whose version is known, and
+# `$6` those that hide it. A suppressed exposure keeps its triage, in case the version returns.
 _RESOLVE: Final = f"""
 WITH suppressed AS (
   UPDATE vulnerabilities SET verdict = 'fixed', evidence = 'The service no longer matches the advisory.'
-  WHERE {_IS_UNMATCHED} AND NOT {IS_OPEN} AND verdict <> 'fixed')
-UPDATE vulnerabilities SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL
-WHERE {_IS_UNMATCHED} AND {IS_OPEN}
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($5) AND NOT {IS_UNSETTLED} AND verdict <> 'fixed'
+), resolved AS (
+  UPDATE vulnerabilities SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL,
+    unreachable_at = NULL, status_reason = NULL
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($5) AND {IS_UNSETTLED}
+), hidden AS (
+  UPDATE vulnerabilities SET status_reason = 'The service no longer reveals a version of ' || product || '.',
+    status = CASE status WHEN 'unreachable' THEN 'open' ELSE status END, unreachable_at = NULL
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($6) AND {IS_UNSETTLED}
+  RETURNING id, old.status <> new.status AS is_moved
+), gone AS (
+  UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = statement_timestamp(), triage = NULL,
+    status_reason = 'The service has gone, or no longer identifies itself as ' || product || '.'
+  WHERE {_IS_UNMATCHED} AND service_id || product <> ALL ($5 || $6) AND {IS_OPEN}
+  RETURNING id)
+SELECT id FROM hidden WHERE is_moved UNION ALL TABLE gone
 """
 
 # Severity comes before risk, because channels filter by it.
 _STATES: Final = f"""
-SELECT id, service_id, product, check_id, effective_severity AS severity,
-  status = 'resolved' OR verdict = 'fixed' AS is_closed,
+SELECT id, service_id, product, check_id, effective_severity AS severity, status,
+  status IN ('resolved', 'closed') OR verdict = 'fixed' AS is_closed,
   {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_active
 FROM vulnerabilities WHERE workspace_id = $1 AND (observed_id = ANY ($2) OR id = ANY ($3))
 ORDER BY severity_rank, risk, check_id
@@ -376,20 +393,21 @@ async def _write(
                     "fingerprint": f"\\x{key}",
                     "verdict": "confirmed" if is_confirmed else each.verdict,
                 }
-    # Hiding a version number fixes nothing.
-    hidden = [
-        f"{service.id}{each.product}" for service in page for each in service.software if not each.version
-    ]
+    seen = [(f"{service.id}{each.product}", each.version) for service in page for each in service.software]
+    hidden = {key for key, version in seen if not version}  # Hiding a version number fixes nothing.
+    known = {key for key, _ in seen} - hidden
     service_ids = [each.id for each in page]
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
     worse, reopened = ({row["id"] for row in written if row[flag]} for flag in ("is_worse", "is_reopened"))
-    await conn.execute(_RESOLVE, workspace_id, service_ids, list(rows), list(pending), hidden)
+    unmatched = (workspace_id, service_ids, list(rows), list(pending), list(known), list(hidden))
+    moved = {row["id"] for row in written if row["is_back"]}
+    moved.update(await query.fetch_values(conn, _RESOLVE, *unmatched))
     alerted = {key for service in page for key in service.alerted_ids or ()}
     states: dict[UUID, list[_State]] = defaultdict(list)
     for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids, list(alerted)):
         states[state.service_id].append(state)
 
-    events, coverage = [], []
+    leaves, events, coverage = EVENT_CATALOG.vulnerability, [], []
     for service in page:
         # The worst exposure stands for its upgrade, and only it reports its end. The next then takes over.
         own = states[service.id]
@@ -401,7 +419,16 @@ async def _write(
             for state in own
             if state.is_active and (state.id in worse or state.product not in announced)
         }.values()
-        events += [_event(workspace_id, service, state, state.id in reopened) for state in (*closed, *opened)]
+        changes: list[tuple[_State, Leaf[VulnerabilityChanged] | None]] = [
+            (state, leaves.resolved) for state in closed if state.status != "closed"
+        ]
+        changes += [(state, leaves.reopened if state.id in reopened else None) for state in opened]
+        changes += [
+            (state, leaves.unreachable if state.status == "unreachable" else leaves.reachable)
+            for state in kept
+            if state.id in moved
+        ]
+        events += [_event(workspace_id, service, state, leaf) for state, leaf in changes]
         alerted_ids = list({state.id for state in (*kept, *opened)})
         products = [results[software].coverage for software in service.software]
         coverage.append((workspace_id, service.id, products, service.digest, alerted_ids))
@@ -409,16 +436,23 @@ async def _write(
     await outbox.insert(conn, events)
 
 
-def _event(workspace_id: UUID, service: _Service, state: _State, is_reopened: bool) -> Envelope:
-    leaves, subject, ordinal = EVENT_CATALOG.vulnerability, vulnerability_subject(state.id), str(uuid4())
+def _event(
+    workspace_id: UUID, service: _Service, state: _State, leaf: Leaf[VulnerabilityChanged] | None
+) -> Envelope:
+    subject, ordinal = vulnerability_subject(state.id), str(uuid4())
     payload = VulnerabilityChanged(
         vulnerability_id=state.id,
         asset_id=service.asset_id,
         check_id=state.check_id,
         severity=state.severity,
     )
-    if state.is_closed or is_reopened:
-        leaf = leaves.resolved if state.is_closed else leaves.reopened
+    if leaf is not None:
         return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
     detected = VulnerabilityDetected(**payload.model_dump(), url=None)
-    return envelope(leaves.detected, detected, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
+    return envelope(
+        EVENT_CATALOG.vulnerability.detected,
+        detected,
+        workspace_id=workspace_id,
+        subject=subject,
+        ordinal=ordinal,
+    )

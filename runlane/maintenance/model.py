@@ -28,6 +28,7 @@ class SweepPart(StrEnum):
     LATE_DELIVERIES = "late_deliveries"
     MISSED_FIRINGS = "missed_firings"
     EXPIRED_ACCEPTANCES = "expired_acceptances"
+    UNREACHABLE_FINDINGS = "unreachable_findings"
     STALE_INVENTORY = "stale_inventory"
     OLD_JOBS = "old_jobs"
     STAGED_RESULTS = "staged_results"
@@ -99,7 +100,7 @@ _ALL: Final = (
     Sweep(
         "inventory",
         DAY,
-        (SweepPart.EXPIRED_ACCEPTANCES, SweepPart.STALE_INVENTORY),
+        (SweepPart.EXPIRED_ACCEPTANCES, SweepPart.STALE_INVENTORY, SweepPart.UNREACHABLE_FINDINGS),
         "Reopen expired accepted risks, and mark unconfirmed entries as stale.",
         at=2 * HOUR,
     ),
@@ -156,6 +157,7 @@ class Retention:
     idempotency_days: int = 1
     work_days: int = 7
     stale_days: int = 30
+    unreachable_days: int = 30
 
 
 @dataclass(frozen=True, slots=True)

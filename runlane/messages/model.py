@@ -29,6 +29,8 @@ TITLES: Final = {
     "vulnerability.detected": "{severity}: {finding} on {endpoint}",
     "vulnerability.reopened": "{severity}, reopened: {finding} on {endpoint}",
     "vulnerability.resolved": "Resolved: {finding} on {endpoint}",
+    "vulnerability.unreachable": "Unreachable, no fix verified: {finding} on {endpoint}",
+    "vulnerability.closed": "Closed, no fix verified: {finding} on {endpoint}",
     "vulnerability.status.updated": "Marked as {after}: {finding} on {endpoint}",
     "vulnerability.bulk_updated": "{vulnerabilities} findings triaged at once",
     "vulnerability": "Finding {verb}: {finding} on {endpoint}",

@@ -3,7 +3,9 @@
 They detect a CNAME that points to a nonexistent name, and a DNS zone that anyone may transfer (AXFR).
 """
 
+import secrets
 import sys
+from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -21,6 +23,7 @@ from runlane.tools.hosts import is_under
 
 MAX_ALIASES: Final = 16
 
+_SINKHOLES: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Filtering resolvers answer with these.
 _SELF_SERVICE_DOMAINS: Final = (
     "azure-api.net", "azurecontainer.io", "azurecr.io", "azureedge.net", "azurehdinsight.net",
     "azurewebsites.net", "cloudapp.azure.com", "cloudapp.net", "ddns.net", "duckdns.org", "dyndns.org",
@@ -33,7 +36,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Check one DNS name for a dangling CNAME and an unrestricted zone transfer.
 
     An IP address gives an empty result. A check that gave no definite answer is left out of the result's list
-    of completed checks (`coverage`).
+    of completed checks (`coverage`). If the name or zone does not exist for this resolver, which may only be
+    its view, the checks are `ruled_out`.
     """
     host = target_host(job.target)
     if parse_address(host) is not None:
@@ -42,17 +46,25 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     egress.check_exclusions(host)
     checks = job.options.checks("dnscheck")
     results: CheckResults = {}
+    ruled_out: list[str] = []
 
     async def check_alias() -> None:
         chain = await _find_dangling_alias(resolver, host)
+        if chain is None and _SINKHOLES.issuperset(await resolver.addresses(host)):
+            ruled_out.extend(("dangling-cname", "stale-cname"))
+            return
         evidence = f"{' -> '.join(chain)} (NXDOMAIN)" if chain else None
         is_claimable = chain is not None and await _is_claimable(resolver, chain[-1])
         results["dangling-cname"] = evidence if is_claimable else None
         results["stale-cname"] = None if is_claimable else evidence
 
     async def check_transfer() -> None:
-        if any(check.id == "open-zone-transfer" for check in checks):
+        if not any(check.id == "open-zone-transfer" for check in checks):
+            return
+        if await resolver.records(host, "NS"):
             results["open-zone-transfer"] = await _find_open_transfer(egress, resolver, host)
+        else:
+            ruled_out.append("open-zone-transfer")
 
     for check_id, run in (("dangling-cname", check_alias), ("open-zone-transfer", check_transfer)):
         with job.omissions.isolate(check_id):
@@ -61,7 +73,23 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             except DnsLookupError as error:
                 job.omissions.add(str(error))
     coverage = await emit_findings(checks, results, {"host": host}, emit)
-    return ProbeResult(reachable=bool(results), coverage=coverage)
+    coverage["ruled_out"] = ruled_out
+    if results:
+        coverage["witness"] = await _describe_view(resolver, host)
+    return ProbeResult(reachable=bool(results or ruled_out), coverage=coverage)
+
+
+async def _describe_view(resolver: Resolver, host: str) -> dict[str, str]:
+    """Return the witness of the resolver's view: the name's zone, and whether missing names get addresses."""
+    witness = {"the zone": "unknown", "a random name": "missing"}
+    with suppress(DnsLookupError):
+        zone = host
+        while "." in zone and not await resolver.records(zone, "SOA"):
+            zone = zone.partition(".")[2]
+        witness["the zone"] = zone
+        if await resolver.records(f"{secrets.token_hex(12)}.{zone}", "A"):
+            witness["a random name"] = "given an address"
+    return witness
 
 
 async def _find_dangling_alias(resolver: Resolver, host: str) -> list[str] | None:
@@ -92,8 +120,6 @@ def _public_suffixes() -> PublicSuffixList:
 
 
 async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> str | None:
-    if not await resolver.records(zone, "NS"):
-        return None
     transfers = await request_transfers(egress, resolver, zone)
     if accepting := [server for server, copy in transfers.items() if copy.has_records]:
         return f"AXFR of {zone} is accepted by {', '.join(accepting)}."

@@ -8,6 +8,7 @@ addresses and ports are refused before any packet is sent.
 import asyncio
 import errno
 import socket
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,6 +29,8 @@ _MAX_ADDRESS_ATTEMPTS: Final = 16
 _ADDRESS_ATTEMPT_TIMEOUT_S: Final = 2.0
 _ADDRESS_SPACER: Final = AddressSpacer()
 _REMEDY = "Check the exclusions and the allowed networks."
+_IS_LINUX: Final = sys.platform == "linux"
+_RECVERR: Final = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 
 
 class Egress:
@@ -130,7 +133,9 @@ class Egress:
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
+            enable_icmp_errors(sock)
             await _connect_socket(sock, (address, port), timeout_s)
+            enable_icmp_errors(sock, False)  # They would also end a connection on a transient error.
             _refuse_self_connection(sock)
         except BaseException:
             sock.close()
@@ -176,10 +181,22 @@ class Scope:
         return self._egress.check_address(self._addresses[host])
 
 
+def enable_icmp_errors(sock: socket.socket, is_enabled: bool = True) -> None:
+    """Make Linux report the ICMP errors that a socket's packets cause. Source: ip(7), `IP_RECVERR`."""
+    if _IS_LINUX:
+        sock.setsockopt(*_RECVERR[sock.family], is_enabled)
+
+
 async def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], timeout_s: float) -> None:
     try:
         async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(sock, endpoint)
+    except ConnectionRefusedError:
+        # A host refuses a connection with a TCP reset. An ICMP error comes from a firewall.
+        with suppress(BlockingIOError):
+            if _IS_LINUX and sock.recvmsg(0, 512, socket.MSG_ERRQUEUE)[1]:
+                raise OSError(errno.EHOSTUNREACH, "A firewall rejected the connection.") from None
+        raise
     except TimeoutError:
         # A busy process notices the timeout and the connection at the same moment.
         with suppress(OSError):

@@ -20,6 +20,14 @@ class UnexpectedReply(ConnectionError):
     """The response shows neither that the service is vulnerable nor that it is protected."""
 
 
+class Rejected(ConnectionError):
+    """The service refuses the scanner's address, so it shows nothing about the weakness."""
+
+
+class Disconnected(Rejected):
+    """The service denied a request by disconnecting, as a proxy without a backend would too."""
+
+
 @dataclass(frozen=True, slots=True)
 class Channel:
     """An open connection to a service."""
@@ -51,7 +59,11 @@ class Channel:
                 if (groups := search(exchange.expect, reply)) is not None:
                     variables.update(groups)
                     return True
+                if search(exchange.rejected, reply) is not None:
+                    raise Rejected("The service refuses the scanner's address.")
                 if search(exchange.denied, reply) is not None:
+                    if not reply:
+                        raise Disconnected("The service closed the connection without a response.")
                     return False
                 if not data or len(reply) > MAX_REPLY_BYTES:
                     raise UnexpectedReply("The service's response was not recognized.")
@@ -85,13 +97,29 @@ async def run_exchanges(service: TcpService, check: Check) -> str | None:
         return None
     for value in check.values:
         variables = {"value": render(value, {})}
-        async with service.connect() as channel:
-            for exchange in check.tcp:
-                if exchange.when and exchange.when not in variables:
-                    continue
-                if not await channel.exchange(exchange, variables):
-                    break
-            else:
-                credentials = "default" if check.default_login else "no"
-                return format_evidence(f"Confirmed by a request with {credentials} credentials", variables)
+        has_answered = False
+        try:
+            async with service.connect() as channel:
+                for exchange in check.tcp:
+                    if exchange.when and exchange.when not in variables:
+                        continue
+                    if not await channel.exchange(exchange, variables):
+                        break
+                    has_answered = True
+                else:
+                    credentials = "default" if check.default_login else "no"
+                    return format_evidence(
+                        f"Confirmed by a request with {credentials} credentials", variables
+                    )
+        except Disconnected:
+            if not (has_answered or await _answers(service, check.control)):
+                raise
     return None
+
+
+async def _answers(service: TcpService, control: Exchange | None) -> bool:
+    if control is not None:
+        with suppress(OSError):
+            async with service.connect() as channel:
+                return await channel.exchange(control, {})
+    return False

@@ -17,7 +17,7 @@ from runlane.probes.egress import Egress, target_host
 from runlane.probes.exchanges import TcpService, run_exchanges
 from runlane.probes.handshakes import LEGACY_SUITES, OBSOLETE_VERSIONS, Handshake, TlsClient, offer_version
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.network_checks import CheckResults, check_certificate, emit_findings
+from runlane.probes.network_checks import CheckResults, check_certificate, emit_findings, find_subject
 from runlane.probes.protocol_detectors import DETECTORS
 from runlane.probes.stream import serve_stream
 from runlane.probes.tls import TlsSession
@@ -52,7 +52,11 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Run the security checks on one port of one host.
 
     The result's `coverage` field lists the `checks` that reached a definite answer, and those that are
-    `ruled_out` because the service proved to speak another protocol.
+    `ruled_out` because the service speaks another protocol or refuses the scanner's address.
+
+    A recognized response proves which protocol answered, so those checks are `verified`. A TLS handshake
+    proves that only with a certificate for the host. Any other may be a proxy's default, and is the
+    `witness`.
     """
     host, port = target_host(job.target), job.target.port
     if port is None:
@@ -84,6 +88,12 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         job.omissions.add("The service gave no usable answer. Check it by hand.", *unanswered)
     coverage = await emit_findings(checks, checker.results, {"host": host, "port": port}, emit)
     coverage["ruled_out"] = sorted(checker.ruled_out)
+    is_own = checker.subject == host
+    coverage["verified"] = [
+        c.id for c in checks if c.id in checker.results and (is_own or c.detector != "tls")
+    ]
+    if checker.subject is not None:
+        coverage["witness"] = {"the certificate": f"for '{checker.subject}'"}
     return ProbeResult(
         reachable=reason is not JobReason.UNREACHABLE, coverage=coverage, reason=reason, error=note
     )
@@ -100,6 +110,8 @@ class _ServiceChecker:
     ) -> None:
         self.results: CheckResults = {}
         self.ruled_out: set[str] = set()
+        self.subject: str | None = None
+        """The name that the service's certificate is for."""
         self.has_responded = False
         self._egress = egress
         self._job = job
@@ -169,6 +181,11 @@ class _ServiceChecker:
                             self.results[check.id] = await run_exchanges(service, check)
                         else:
                             self.results.update(await DETECTORS[check.detector](service))
+                except exchanges.Rejected as error:
+                    # An unknown service may disconnect for any reason.
+                    if is_known or not isinstance(error, exchanges.Disconnected):
+                        self.ruled_out.add(check.id)
+                        self.has_responded = True
                 except OSError as error:
                     errors[check] = error
                     self.has_responded |= isinstance(error, exchanges.UnexpectedReply)
@@ -181,16 +198,7 @@ class _ServiceChecker:
         others = [check for check in checks if not self._is_likely(check)]
         if self._service is None and not any(self.results.values()):
             await asyncio.gather(*(run(check) for check in others if _could_apply(check, banner)))
-        if self._service is None:
-            # A disconnect is how some servers deny access, but from an unknown service it shows nothing.
-            for check in others:
-                if (
-                    check.tcp
-                    and search(check.tcp[0].denied, b"") is not None
-                    and not self.results.get(check.id)
-                ):
-                    self.results.pop(check.id, None)
-        elif any(self._service in check.services for check in self._checks if check.id in self.results):
+        if any(self._service in check.services for check in self._checks if check.id in self.results):
             self.ruled_out.update(
                 check.id
                 for check in self._checks
@@ -264,6 +272,7 @@ class _ServiceChecker:
         finally:
             if session is not None:
                 self.results |= check_certificate(session, self._host, datetime.now(UTC))
+                self.subject = find_subject(session, self._host)
         if session is None:
             raise ssl.SSLError
         self.results.setdefault("tls-obsolete-version", None)

@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from cryptography import x509
@@ -34,6 +34,17 @@ async def emit_findings(
     return {**location, "checks": sorted(check.id for check in finished)}
 
 
+def find_subject(session: TlsSession, host: str) -> str:
+    """Return `host` if the certificate is for it, and otherwise the certificate's first name."""
+    fields: dict[str, Any] = describe_session(session, datetime.now(UTC))
+    names = fields.get("san") or [fields.get("subject_cn") or ""]
+    return host if _has_name(names, host) else str(names[0])[:255]
+
+
+def _has_name(names: Iterable[str], host: str) -> bool:
+    return not {host, f"*.{host.partition('.')[2]}"}.isdisjoint(name.lower().rstrip(".") for name in names)
+
+
 def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckResults:
     """Check a TLS certificate's validity period, issuer, names, key size and signature algorithm.
 
@@ -50,10 +61,8 @@ def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckRes
     if "self_signed" in fields:
         failed["tls-self-signed"] = fields["self_signed"]
     if fields.get("san") or fields.keys() >= {"san", "subject_cn"}:
-        accepted = {host, f"*.{host.partition('.')[2]}"}
-        is_listed = not accepted.isdisjoint(name.lower().rstrip(".") for name in names)
         # Certificates rarely list IP addresses.
-        failed["tls-name-mismatch"] = parse_address(host) is None and not is_listed
+        failed["tls-name-mismatch"] = parse_address(host) is None and not _has_name(names, host)
     evidence = (
         f"Valid until: {fields.get('not_after')}\nIssuer: {fields.get('issuer_cn') or 'no common name'}\n"
         f"Names: {', '.join(names)}"

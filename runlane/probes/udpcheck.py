@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-from runlane.probes.egress import Egress, target_host
+from runlane.probes.egress import Egress, enable_icmp_errors, target_host
 from runlane.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
@@ -24,8 +24,8 @@ _ANSWERED_FROM_ANOTHER_PORT: Final = (69, 1900)
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Run the UDP checks on one host.
 
-    A protected UDP service usually stays silent, as does a host that is down. Silence therefore rules a
-    weakness out only if the host answered or refused another request of the job.
+    A protected UDP service usually stays silent, as does a host that is down. A check therefore passes only
+    on a denial, or if the service answers its `control` request. A closed port makes it `ruled_out`.
     """
     host, egress = target_host(job.target), Egress(job.options)
     address = await egress.resolve_target(job.target)
@@ -34,6 +34,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     ranges = parse_ranges(job.options.values.get("ports") or f"1-{MAX_PORT}")
     checks = job.options.checks("udpcheck")
     answered: set[str] = set()
+    refused: set[str] = set()
     unfinished: set[str] = set()
     unusable: set[str] = set()
     is_reachable = False
@@ -44,16 +45,26 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             unfinished.add(check.id)
             return
         requests = [render(exchange.send, {"value": render(value, {})}) for value in check.values]
+        control = check.control and asyncio.create_task(_answers(egress, (address, port), check.control))
         try:
             reply = await _request(egress, (address, port), requests)
         except ConnectionRefusedError:
             is_reachable = True
+            refused.add(check.id)
             return
         except TimeoutError:
+            if control and await control:
+                is_reachable = True
+                answered.add(check.id)
+            else:
+                unfinished.add(check.id)
             return
         except OSError:
             unusable.add(check.id)
             return
+        finally:
+            if control:
+                control.cancel()
         is_reachable = True
         answered.add(check.id)
         if (groups := search(exchange.expect, reply)) is not None:
@@ -75,13 +86,24 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             for port in [job.target.port] if job.target.port else check.ports:
                 if check.udp:
                     group.create_task(run_isolated(check, check.udp, port))
-    if not is_reachable:
-        return ProbeResult()
-    if unusable:
+    if unusable and is_reachable:
         job.omissions.add("The service gave no usable answer. Check it by hand.", *sorted(unusable))
     finished = {check.id for check in checks} - unfinished - unusable
-    coverage = {"host": host, "checks": sorted(finished & answered), "ruled_out": sorted(finished - answered)}
-    return ProbeResult(reachable=True, coverage=coverage)
+    coverage = {
+        "host": host,
+        "checks": sorted(finished & answered),
+        "ruled_out": sorted(finished & refused - answered),
+    }
+    return ProbeResult(reachable=is_reachable, coverage=coverage)
+
+
+async def _answers(egress: Egress, endpoint: tuple[str, int], control: Exchange) -> bool:
+    await asyncio.sleep(REPLY_TIMEOUTS_S[0])  # It is only needed if the check's own request gets no response.
+    with suppress(OSError):
+        return (
+            search(control.expect, await _request(egress, endpoint, [render(control.send, {})])) is not None
+        )
+    return False
 
 
 async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[bytes]) -> bytes:
@@ -89,7 +111,7 @@ async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[byt
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
     with socket.socket(socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
-        # Only a connected socket learns that the port is closed.
+        enable_icmp_errors(sock)
         is_connected = endpoint[1] not in _ANSWERED_FROM_ANOTHER_PORT
         if is_connected:
             sock.connect(endpoint)

@@ -26,6 +26,7 @@ from runlane.probes.web import (
     web_result,
 )
 from runlane.probes.web_detectors import find_match, shows_product
+from runlane.probes.web_witness import Page, Witness, has_credentials, request_page
 from runlane.probes.webcrawl import Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
@@ -43,6 +44,8 @@ _NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
 _UNLINKED_DIRECTORIES: Final = ("/backup/", "/backups/", "/data/", "/files/", "/logs/", "/uploads/")
 _PLAIN_GET: Final = HttpRule()
+_BROWSER: Final = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"}
+_NEEDS_CREDENTIALS: Final = re.compile(rb"(?i)anonymous|auth|credential|login|permission|token")
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -79,6 +82,10 @@ class _Checker:
         """The response for the directory that is being checked."""
         self._front_page: WebResponse | None = None
         """The page to which `_index` redirects."""
+        self._witnesses: dict[str, Witness] = {}
+        """Each application's witness before its checks, by directory."""
+        self._verified: set[str] = set()
+        """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
 
     async def run(self) -> ProbeResult:
         await self._check_application("/")
@@ -87,12 +94,26 @@ class _Checker:
             if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
                 await self._check_application(directory)
         unsettled = await self._recheck_findings()
+        if self._job.target.known_findings and (change := await self._find_change()):
+            self._covered.clear()
+            self._problem = change
         if self._covered:
             for check, rule in self._rules.items():
                 for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
                     await self._run_check(check, path)
             await self._check_subdirectories()
-        coverage: dict[str, object] = {"url": self._root.origin, "checks": sorted(self._covered)}
+            self._note(await self._find_change())
+        for each in self._witnesses.values():
+            self._note(each.find_obstacle(self._job.target.domain))
+        witness = {directory: str(each) for directory, each in self._witnesses.items()}
+        if has_credentials(self._job.options.headers()):
+            witness["the scan's login"] = "sent"
+        coverage: dict[str, object] = {
+            "url": self._root.origin,
+            "checks": sorted(self._covered),
+            "verified": sorted(self._verified),
+            "witness": witness,
+        }
         if unsettled:
             coverage["inconclusive"] = sorted(unsettled)
         problem = self._problem
@@ -120,11 +141,17 @@ class _Checker:
                 self._covered.update(check.id for check in self._page_rules)
             page = chain[-1]
         self._front_page = page
+        url = self._locate(directory, "/")
+        witness = self._witnesses[directory] = await Witness.take(self._client, url, page)
         # An ordinary site is spared the requests for products that it does not mention. An error, an API or
         # a page without a title could belong to any product.
         is_ordinary = page is not None and page.status == 200 and bool(page.page.title)
         # A site that wants a login for every path may count each request as a failed one, and lock up.
-        is_locked = page is not None and await self._refuses_any_path(directory, page.status)
+        is_locked = (
+            page is not None
+            and page.status in (400, 401, 407)
+            and page.status == (witness.missing and witness.missing.response.status)
+        )
         for check, rule in self._rules.items():
             is_likely = self._root.port in check.ports or shows_product(rule, page) or rule.scope != "root"
             if page is not None and page.status == 400:  # The server may only reject the host name.
@@ -132,12 +159,6 @@ class _Checker:
             is_spared = is_locked or (is_ordinary and rule.product)
             if is_likely or not is_spared or self._job.options.values.get("only"):
                 await self._run_check(check, directory)
-
-    async def _refuses_any_path(self, directory: str, status: int) -> bool:
-        if status not in (400, 401, 407):
-            return False
-        control = await self._get(self._locate(directory, f"/{secrets.token_hex(12)}"))
-        return control is not None and control.status == status
 
     async def _find_plain_root(self) -> WebResponse | None:
         """Switch to plain HTTP if the application is there. Traefik, for one, accepts TLS on every port."""
@@ -157,7 +178,9 @@ class _Checker:
                 continue
             is_settled, location = False, replace(self._root, path=url.path, query=url.query)
             with self._job.omissions.isolate(f"{check_id} at {url}"):
-                is_settled = await self._recheck(checks[check_id], location)
+                is_settled = await self._recheck(checks[check_id], location) and await self._confirm(
+                    checks[check_id], location, f"{check_id} {text}"
+                )
             if is_settled:
                 self._covered.add(check_id)
             elif text == url.origin:
@@ -195,6 +218,87 @@ class _Checker:
             await Crawler(self._client, self._job.options, collect).run()
         path = "^{}$".format(".*".join(map(re.escape, url.path.split(MASK))))
         return next((link for link in self._links if search(path, link.path.encode()) is not None), None)
+
+    async def _confirm(self, check: Check, url: Url, finding: str) -> bool:
+        """Return whether an earlier finding was seen again, or its URL now responds as a fixed one would."""
+        if self._results.get((check, url)) or check.default_login or MASK in str(url):
+            return True
+        rule, needs_login = self._rules[check], "CWE-306" in check.cwe
+        as_browser = replace(rule, headers={**_BROWSER, **rule.headers})
+        first = await self._get(url, as_browser, MAX_SCRIPT_BYTES, is_anonymous=needs_login)
+        if first is None:
+            return False
+        page = Page(first, "") if "Host" in rule.headers else await Page.follow(self._client, first)
+        if find_match(rule, first):
+            problem = "still matches for a browser, so the site may be blocking only the scanner"
+        elif self._shows_fix(check, page):
+            self._verified.add(finding)
+            return True
+        elif not self._is_ordinary(check, page):
+            problem = f"returned {page.description}, which may be a challenge or a notice"
+        elif not needs_login and await self._has_lost_session(url, page):
+            problem = "refuses the scan's credentials, which may have expired"
+        else:
+            return True
+        self._problem = Inconclusive(JobReason.BLOCKED, f"{replace(url, query='')} {problem}.")
+        return False
+
+    def _shows_fix(self, check: Check, page: Page) -> bool:
+        """Return whether a response is the very remedy that the check asks for."""
+        rule, response = self._rules[check], page.response
+        if rule.detector == "listing":
+            missing = self._witnesses["/"].missing
+            return response.status == 403 and missing is not None and missing.response.status == 404
+        if "CWE-306" not in check.cwe:
+            return False
+        front = self._witnesses["/"].front
+        is_product = shows_product(rule, response) or shows_product(rule, front and front.response)
+        is_api = response.content_type == "application/json" and _NEEDS_CREDENTIALS.search(response.body)
+        if response.status == 403:
+            return is_product or bool(is_api)
+        return response.status == 401 or (page.is_login and is_product)
+
+    def _is_ordinary(self, check: Check, page: Page) -> bool:
+        """Return whether a response is one of the application's own, rather than a page put in its place."""
+        rule, response = self._rules[check], page.response
+        if "Host" in rule.headers or any(each.has_page(page) for each in self._witnesses.values()):
+            return True
+        if response.redirect or page.is_interstitial:
+            return False
+        # These checks examine a page's content, so the page is expected to stay.
+        is_page = check in self._page_rules and not response.url.path.endswith(".js")
+        is_content = is_page or rule.detector == "listing" or shows_product(rule, response)
+        is_data = not (response.is_html and response.body.strip())
+        return response.status >= 400 or is_data or is_content or page.is_login
+
+    async def _has_lost_session(self, url: Url, page: Page) -> bool:
+        """Return whether a refusal may be due to the job's credentials, rather than to a denied path."""
+        if not has_credentials(self._job.options.headers()):
+            return False
+        if page.is_login or page.response.url != url:
+            return True
+        if page.response.status != 403:
+            return False
+        parent = replace(url, path=url.path.rstrip("/").rpartition("/")[0] + "/", query="")
+        for each in (parent, *(self._locate(directory, "/") for directory in self._witnesses)):
+            own, other = [await request_page(self._client, each, is_anonymous=flag) for flag in (False, True)]
+            if own and other and own.response.status == 200 and own.description != other.description:
+                return False
+        return True
+
+    async def _find_change(self) -> Inconclusive | None:
+        """Take the witnesses again, to notice a block or an outage that began during the job."""
+        for directory, before in self._witnesses.items():
+            url = self._locate(directory, "/")
+            after = await Witness.take(self._client, url) if self._failures < _MAX_FAILURES else None
+            if after is None or (before.missing and not after.missing):
+                return self._problem or Inconclusive(JobReason.INCOMPLETE, f"{url} stopped responding.")
+            if str(after) != str(before):
+                detail = f"{url} changed during the scan, from {before} to {after}."
+                return (after.missing and after.missing.response.inconclusive) or Inconclusive(
+                    JobReason.BLOCKED, detail
+                )
+        return None
 
     async def _check_subdirectories(self) -> None:
         limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)

@@ -71,6 +71,8 @@ class Report:
     """Accepted risks and false positives."""
     resolved: list[FindingRow]
     """Empty unless the filters ask for this status."""
+    unreachable: list[FindingRow]
+    """Findings whose service has gone without a verified fix, and closed ones if the filters ask for them."""
     services: list[ServiceRow]
     assets: list[AssetRow]
     """All host names, and the addresses that have a service or a finding."""
@@ -86,9 +88,9 @@ class Report:
 async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
     """Build a report of the findings that match `filters`, with their hosts and services.
 
-    It shows the current inventory, without resolved findings unless `filters.status` names them. With a run,
-    it shows what the run observed at the time. The exceptions are fields whose past values are not stored,
-    such as a finding's evidence and triage status: these show their current values.
+    It shows the current inventory, without resolved or closed findings unless `filters.status` names them.
+    With a run, it shows what the run observed at the time. The exceptions are fields whose past values are
+    not stored, such as a finding's evidence and triage status: these show their current values.
 
     Raises:
         NotFound: The run, target, asset, project or assignee does not exist.
@@ -142,17 +144,20 @@ async def _build_run_report(
 
 async def _read_inventory(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
     described = await _describe_filters(conn, workspace_id, filters)
-    unresolved = [status for status in FindingStatus if status is not FindingStatus.RESOLVED]
+    unresolved = [
+        each for each in FindingStatus if each not in (FindingStatus.RESOLVED, FindingStatus.CLOSED)
+    ]
     wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
     findings = await _read_all(conn, workspace_id, wanted, queries.list_findings, "findings")
     services, assets = await _read_hosts(conn, workspace_id, filters, findings)
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
     findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
+    gone = () if filters.run_id else (FindingStatus.UNREACHABLE, FindingStatus.CLOSED)
     checks = await summarize_checks(
         conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
     )
-    active = [row for row in findings if row.status not in (*_SUPPRESSED, *fixed)]
+    active = [row for row in findings if row.status not in (*_SUPPRESSED, *fixed, *gone)]
     in_use = {row.asset_id for row in services} | {row.asset_id for row in findings}
     hosts = [row for row in assets if row.id in in_use or parse_address(row.value) is None]
     scope = await query.fetch_records(
@@ -173,6 +178,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         findings=active,
         suppressed=[row for row in findings if row.status in _SUPPRESSED],
         resolved=[row for row in findings if row.status in fixed],
+        unreachable=[row for row in findings if row.status in gone],
         filters=described,
         overview=await build_overview(conn, workspace_id, filters, active),
         checks=checks,

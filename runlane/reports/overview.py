@@ -32,6 +32,8 @@ class Trend:
     open_before: int
     new: int
     resolved: int
+    unverified: int
+    """Findings that became unreachable or were closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +86,17 @@ async def _read_trend(conn: Connection, workspace_id: UUID, filters: InventoryFi
     v, start = vulnerabilities.c, now - timedelta(days=PERIOD_DAYS)
     statement = select_findings(
         workspace_id,
-        replace(filters, status=(*OPEN_STATUSES, FindingStatus.RESOLVED)),
+        replace(
+            filters,
+            status=(*OPEN_STATUSES, FindingStatus.UNREACHABLE, FindingStatus.RESOLVED, FindingStatus.CLOSED),
+        ),
         func.count().filter(v.first_seen < start),
         func.count().filter(v.first_seen >= start),
         func.count(v.resolved_at),
+        func.count(func.coalesce(v.unreachable_at, v.closed_at)),
     )
     # An exposure that was already fixed when it was first matched has never been open.
-    was_open = v.resolved_at.is_(None) | (v.resolved_at > func.greatest(start, v.first_seen))
+    ended_at = func.coalesce(v.unreachable_at, v.resolved_at, v.closed_at)
+    was_open = ended_at.is_(None) | (ended_at > func.greatest(start, v.first_seen))
     [counts] = await query.fetch_records(conn, statement.where(was_open))
     return Trend(PERIOD_DAYS, *counts)

@@ -27,10 +27,12 @@ def build_sarif(report: Report) -> dict[str, object]:
     listed in the log's notifications.
     """
     rules: dict[str, object] = {}
-    for finding in (*report.findings, *report.suppressed):
+    # SARIF consumers treat a missing result as fixed.
+    unfixed = (*report.findings, *report.unreachable)
+    for finding in (*unfixed, *report.suppressed):
         if finding.check_id not in rules:
             rules[finding.check_id] = _rule(finding)
-    results = [_result(finding) | {"suppressions": []} for finding in report.findings]
+    results = [_result(finding) | {"suppressions": []} for finding in unfixed]
     for finding in report.suppressed:
         reason = (finding.triage or {}).get("reason") or finding.status
         suppression = {"kind": "external", "status": "accepted", "justification": reason}

@@ -58,6 +58,7 @@ _TARGET_EVENTS: Final = frozenset(
 _ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}
     | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved"}
+    | {"vulnerability.unreachable", "vulnerability.reachable"}
     | {"vulnerability.status.updated", "vulnerability.updated"}
 )
 _RUN_EVENTS: Final = frozenset(

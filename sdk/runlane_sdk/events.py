@@ -368,6 +368,14 @@ class VulnerabilityBulkUpdated(EventPayload):
     reason: str | None = None
 
 
+class VulnerabilityClosed(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    run_id: UUID | None = None
+
+
 class VulnerabilityDetected(EventPayload):
     vulnerability_id: UUID
     asset_id: UUID
@@ -376,6 +384,14 @@ class VulnerabilityDetected(EventPayload):
     url: str | None = None
     run_id: UUID | None = None
     previous_severity: str | None = None
+
+
+class VulnerabilityReachable(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    run_id: UUID | None = None
 
 
 class VulnerabilityReopened(EventPayload):
@@ -402,6 +418,14 @@ class VulnerabilityStatusUpdated(EventPayload):
     before: str
     after: str
     reason: str | None = None
+
+
+class VulnerabilityUnreachable(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    run_id: UUID | None = None
 
 
 class VulnerabilityUpdated(EventPayload):

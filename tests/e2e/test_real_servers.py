@@ -74,23 +74,25 @@ HEADERS = """
 """
 
 UNCHANGED_FINDINGS = {
+    f"exposed-git http://moved.{ZONE}:{HTTP}/.git/HEAD",  # moved to another site, which proves no fix
     f"exposed-git http://busy.{ZONE}:{HTTP}/.git/HEAD",  # rate limited during the rescans
     f"exposed-git http://multi.{ZONE}:{ADMIN}/.git/HEAD",  # on the second address
     f"exposed-git http://alias.{ZONE}:{ADMIN}/.git/HEAD",
     f"exposed-git http://flaky.{ZONE}:{HTTP}/.git/HEAD",  # SERVFAIL during the rescans
     f"open-zone-transfer {OPEN_ZONE}",
 }
-FIXED_FINDINGS = {
-    f"exposed-env http://www.{ZONE}:{HTTP}/.env",
-    f"directory-listing http://www.{ZONE}:{HTTP}/files/",
-    f"missing-security-headers http://www.{ZONE}:{HTTP}/",
+UNREACHABLE_FINDINGS = {
     f"exposed-git http://www.{ZONE}:{ADMIN}/.git/HEAD",  # port closed
     f"exposed-git http://single.{ZONE}:{HTTP}/.git/HEAD",  # the host's only port closed
     f"exposed-git http://retired.{ZONE}:{HTTP}/.git/HEAD",  # name deleted, no transfer
     f"exposed-git http://legacy.{ZONE}:{HTTP}/.git/HEAD",  # the alias's target deleted
     f"exposed-git http://retired.{OPEN_ZONE}:{HTTP}/.git/HEAD",  # name missing from the transfer
-    f"exposed-git http://moved.{ZONE}:{HTTP}/.git/HEAD",  # moved to a clean server
     f"exposed-git http://stage.{ZONE}:{HTTP}/.git/HEAD",  # OpenSSH took over the port
+}
+FIXED_FINDINGS = {
+    f"exposed-env http://www.{ZONE}:{HTTP}/.env",
+    f"directory-listing http://www.{ZONE}:{HTTP}/files/",
+    f"missing-security-headers http://www.{ZONE}:{HTTP}/",
     f"tls-expired old.{ZONE}:{HTTPS}",
     f"tls-self-signed old.{ZONE}:{HTTPS}",
     f"tls-obsolete-version old.{ZONE}:{HTTPS}",
@@ -100,6 +102,7 @@ FIXED_FINDINGS = {
     f"stale-cname shop.{ZONE}",
     f"open-zone-transfer {ZONE}",
 }
+OLD_FINDINGS = UNCHANGED_FINDINGS | UNREACHABLE_FINDINGS | FIXED_FINDINGS
 NEW_FINDINGS = {f"stale-cname legacy.{ZONE}"}
 
 
@@ -285,7 +288,7 @@ async def scans(tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServe
 
 
 def test_baseline_has_no_false_or_missing_finding(scans: Scans) -> None:
-    expected = UNCHANGED_FINDINGS | FIXED_FINDINGS
+    expected = OLD_FINDINGS
 
     assert scans.baseline.findings == dict.fromkeys(expected, "open")
     reported = [f"{row['check_id']} {row['location']}" for row in scans.baseline.report["findings"]]
@@ -293,16 +296,17 @@ def test_baseline_has_no_false_or_missing_finding(scans: Scans) -> None:
 
 
 def test_one_absence_resolves_nothing(scans: Scans) -> None:
-    assert scans.first_rescan.with_status("open") == UNCHANGED_FINDINGS | FIXED_FINDINGS | NEW_FINDINGS
+    assert scans.first_rescan.with_status("open") == OLD_FINDINGS | NEW_FINDINGS
 
 
 def test_second_absence_resolves_exactly_the_fixed_findings(scans: Scans) -> None:
     assert scans.second_rescan.with_status("open") == UNCHANGED_FINDINGS | NEW_FINDINGS
     assert scans.second_rescan.with_status("resolved") == FIXED_FINDINGS
+    assert scans.second_rescan.with_status("unreachable") == UNREACHABLE_FINDINGS
 
 
 def test_one_scan_reopens_everything(scans: Scans) -> None:
-    assert scans.reverted.with_status("open") == UNCHANGED_FINDINGS | FIXED_FINDINGS | NEW_FINDINGS
+    assert scans.reverted.with_status("open") == OLD_FINDINGS | NEW_FINDINGS
     assert scans.reverted.urls == scans.baseline.urls
 
 

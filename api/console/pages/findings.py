@@ -214,7 +214,10 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "First seen": finding.first_seen,
         "Last seen": finding.last_seen,
         "Unconfirmed since": finding.stale_at,
+        "Last rechecked": finding.rechecked_at,
+        "Unreachable since": finding.unreachable_at,
         "Resolved": finding.resolved_at,
+        "Closed": finding.closed_at,
         "Found by run": id_link("/runs", finding.run_id),
         "References": [ExternalLink(url) for url in finding.reference_urls],
     }
@@ -226,6 +229,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     entries = [(each.created_at, each.actor, each.summary, each.comment) for each in timeline.items]
     blocks = [
         Notice(Mono(finding.matched_at or finding.location)),
+        Notice(f"No fix is verified. {finding.status_reason}", "warn") if finding.status_reason else None,
         *await retest_outcome(context, finding_id),
         Text("Evidence", finding.evidence),
         Row(advice) if finding.description or finding.remediation else None,

@@ -22,7 +22,7 @@ from runlane.workspaces.members import list_members
 _MAX_PREVIEWED: Final = 3
 _CLEAR: Final = "none"
 _DECISION: Final = (
-    Field("status"),
+    Field("status", choices={each: humanize(each) for each in FindingStatus if each != "unreachable"}),
     Field("accepted_until", "Accept until", "An accepted risk reopens after this day.", kind="date"),
     Field(
         "severity_override",

@@ -172,7 +172,7 @@ def set_status(
     value: Annotated[
         str,
         typer.Argument(
-            metavar="STATUS", help="One of: open, confirmed, resolved, accepted or false_positive."
+            metavar="STATUS", help="One of: open, confirmed, resolved, closed, accepted or false_positive."
         ),
     ],
     reason: RequiredReason,
@@ -183,7 +183,8 @@ def set_status(
 ) -> None:
     """Set the status of findings.
 
-    Later scans keep it, except that they resolve an open finding and reopen a resolved one.
+    Use closed to stop tracking a finding without a verified fix. Later scans can change any status but
+    accepted and false_positive.
     """
     _update(
         {"status": value, "reason": reason, **without_none(accepted_until=until)},

@@ -15,6 +15,7 @@ Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum
 _EXIT_CODES: Final = {
     "fixed": ExitCode.OK,
     "present": ExitCode.CHECK_FAILED,
+    "unreachable": ExitCode.RUN_FAILED,
     "not_checked": ExitCode.RUN_FAILED,
     "running": ExitCode.TIMED_OUT,
 }
@@ -41,7 +42,7 @@ def retest_finding(
     timeout: Timeout = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Repeat a finding's check. Exit codes: 0 fixed, 10 still present, 7 not checked, 124 timed out."""
+    """Repeat a finding's check. Exit codes: 0 fixed, 10 still present, 7 no proof, 124 timed out."""
     with open_client() as client:
         retest, _ = _run(client, f"/v1/findings/{client.resolve('/v1/findings', finding)}", "retest", timeout)
     result = str(retest["result"])

@@ -150,7 +150,10 @@ technologies = table(
 )
 
 _RANK = "array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))"
-_OBSERVED = "CASE WHEN verdict IS NULL THEN id WHEN status <> 'resolved' THEN service_id ELSE NULL END"
+_OBSERVED = (
+    "CASE WHEN verdict IS NULL THEN id "
+    "WHEN status <> 'resolved' AND status <> 'closed' THEN service_id ELSE NULL END"
+)
 OPEN_RISK = 10_000_000
 _RISK = (
     f"(status = ANY (ARRAY['open', 'confirmed']))::int * {OPEN_RISK}"
@@ -217,7 +220,12 @@ vulnerabilities = table(
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
+    nullable("witness", JSONB),  # What the application looked like when the finding was last seen.
+    nullable("status_reason", sa.Text),  # Why the scan at `rechecked_at` neither saw it nor proved a fix.
+    nullable("rechecked_at", Timestamp),
+    nullable("unreachable_at", Timestamp),
     nullable("resolved_at", Timestamp),
+    nullable("closed_at", Timestamp),
     nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "fingerprint"),
@@ -233,6 +241,7 @@ vulnerabilities = table(
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
     index("vulnerabilities_due", "workspace_id, risk, id", where="due_on IS NOT NULL"),
+    index("vulnerabilities_unreachable", "unreachable_at", where="unreachable_at IS NOT NULL"),
     index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),
 )

@@ -125,6 +125,15 @@ class VulnerabilityEvents(Branch):
     resolved: Final = transient(
         "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
     )
+    unreachable: Final = transient(
+        "vulnerability.unreachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
+    )
+    reachable: Final = transient(
+        "vulnerability.reachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE
+    )
+    closed: Final = transient(
+        "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRIAGE, outbound=True
+    )
     updated: Final = transient(
         "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True
     )

@@ -99,7 +99,7 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A finding was resolved or reopened by a scan, or because its acceptance expired."""
+    """A scan or the end of a period changed the status of a finding."""
 
     run_id: UUID | None = None
 

@@ -1,6 +1,6 @@
 """Creation of an issue tracker ticket for each security finding.
 
-The ticket is closed when the finding is resolved, and reopened if the finding reappears. A user's change
+The ticket is closed when the finding is resolved or closed, and reopened if it reappears. A user's change
 of its status does the same, with a comment.
 
 Each ticket carries a marker derived from the finding's id. Every delivery attempt first searches for that
@@ -39,6 +39,7 @@ from runlane.messages.model import Message
 DETECTED: Final = "vulnerability.detected"
 REOPENED: Final = "vulnerability.reopened"
 RESOLVED: Final = "vulnerability.resolved"
+CLOSED: Final = "vulnerability.closed"
 
 MAX_SUMMARY: Final = 200
 """The maximum length of a ticket's title."""
@@ -186,7 +187,7 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
         A retry completes the steps that an earlier attempt left undone. A test message only searches for a
         ticket, which verifies the tracker's URL, credentials and project.
         """
-        if message.type not in {DETECTED, REOPENED, RESOLVED, TRIAGED, TEST_EVENT}:
+        if message.type not in {DETECTED, REOPENED, RESOLVED, CLOSED, TRIAGED, TEST_EVENT}:
             return SendResult(_OK, excerpt="This event type does not affect tickets.")
         finding = _build_content(message)
         config, secrets = self.parse_settings(endpoint)
@@ -223,10 +224,12 @@ async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: Tick
     # Comment first: an attempt that stops between the two steps is then retried as a whole.
     payload = message.body.get("payload")
     is_raised = isinstance(payload, Mapping) and bool(payload.get("previous_severity")) and not ticket.is_new
-    if (is_raised or message.type in {REOPENED, TRIAGED}) and not await tracker.has_comment(ticket, finding):
+    if (is_raised or message.type in {REOPENED, CLOSED, TRIAGED}) and not await tracker.has_comment(
+        ticket, finding
+    ):
         await tracker.comment(ticket, finding)
     effect = get_triage_effect(message.type, message.body)
-    if ticket.is_open and (message.type == RESOLVED or effect == "close"):
+    if ticket.is_open and (message.type in {RESOLVED, CLOSED} or effect == "close"):
         await tracker.close(ticket)
     if not ticket.is_open and (is_raised or message.type == REOPENED or effect == "reopen"):
         await tracker.reopen(ticket)

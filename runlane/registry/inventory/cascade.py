@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Closing of the inventory entries that belong to a vanished host or a closed service.
 
-For example, when a host no longer exists, its services, URLs, findings and technologies are closed too. An
-entry stays open if a scan saw it after its host or service closed. If the host or service comes back, each
-entry stays closed until a scan sees it again.
+For example, when a host no longer exists, its services, URLs and technologies are closed too, and its
+findings become unreachable. An entry stays open if a scan saw it after its host or service closed. If the
+host or service comes back, each entry stays closed until a scan sees it again.
 """
 
 from collections.abc import Iterable
@@ -12,6 +12,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
+from runlane.events import EVENT_CATALOG
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import MergeTracker, columns
 from runlane.registry.inventory.planner_statistics import of_asset_sql
@@ -56,13 +57,16 @@ WHERE {_OF_ASSET} AND o.gone_at IS NULL
   AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 """
 
-# A finding that a user reopened after the closure keeps its status. Matching resolves exposures.
-_RESOLVE_FINDINGS: Final = f"""
-UPDATE vulnerabilities o SET status = 'resolved', resolved_at = {_PARENT_CLOSED_AT}, triage = NULL
+# A finding that a user reopened after the closure keeps its status. Matching updates exposures.
+_MARK_UNREACHABLE: Final = f"""
+UPDATE vulnerabilities o SET status = 'unreachable', unreachable_at = {_PARENT_CLOSED_AT}, triage = NULL,
+  status_reason = CASE WHEN a.gone_at IS NULL THEN 'Port ' || o.port || ' is closed.'
+                       ELSE 'The name no longer resolves.' END
 FROM {_ASSETS}
 WHERE {_OF_ASSET} AND o.{IS_OPEN} AND o.verdict IS NULL
   AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
-RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, o.resolved_at AS at
+RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity,
+          o.unreachable_at AS at
 """
 
 _REMOVE_TECHNOLOGIES: Final = f"""
@@ -85,7 +89,7 @@ async def cascade_closures(
     """Close the services, URLs, findings and technologies that belong to vanished hosts or closed services.
 
     `assets` lists the hosts to check, as `(workspace_id, asset_id, run_id)`. The `run_id` is used in the
-    events about resolved findings. The caller must have locked the assets' targets with `lock_subjects`.
+    events about findings. The caller must have locked the assets' targets with `lock_subjects`.
     """
     # Hosts and services that closed earlier are checked too, because a delayed scan result may have added
     # entries to them since.
@@ -99,8 +103,11 @@ async def cascade_closures(
     for row in await conn.fetch(_CLOSE_SERVICES, *keys):
         tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
     await conn.execute(_CLOSE_URLS, *keys)
-    for row in await conn.fetch(_RESOLVE_FINDINGS, *keys):
+    for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
         run_id = runs[row["workspace_id"], row["asset_id"]]
-        tracker.events.append(events.vulnerability_resolved(to_row(row, events.FindingChange), run_id))
+        change = to_row(row, events.FindingChange)
+        tracker.events.append(
+            events.vulnerability_changed(EVENT_CATALOG.vulnerability.unreachable, change, run_id)
+        )
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
         tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))

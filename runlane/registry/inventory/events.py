@@ -78,7 +78,7 @@ class ServiceChange:
 
 @dataclass(frozen=True, slots=True)
 class FindingChange:
-    """A finding that was resolved or reopened at the time `at`."""
+    """A finding whose status a scan changed at the time `at`."""
 
     workspace_id: UUID
     id: UUID
@@ -277,15 +277,7 @@ def vulnerability_raised(row: Record, run_id: UUID) -> Envelope:
     return _event(EVENT_CATALOG.vulnerability.detected, payload, row["workspace_id"], subject, *ordinal)
 
 
-def vulnerability_reopened(row: FindingChange, run_id: UUID) -> Envelope:
-    return _finding_event(EVENT_CATALOG.vulnerability.reopened, row, run_id)
-
-
-def vulnerability_resolved(row: FindingChange, run_id: UUID) -> Envelope:
-    return _finding_event(EVENT_CATALOG.vulnerability.resolved, row, run_id)
-
-
-def _finding_event(leaf: Leaf[VulnerabilityChanged], row: FindingChange, run_id: UUID) -> Envelope:
+def vulnerability_changed(leaf: Leaf[VulnerabilityChanged], row: FindingChange, run_id: UUID) -> Envelope:
     payload = VulnerabilityChanged(
         vulnerability_id=row.id,
         asset_id=row.asset_id,

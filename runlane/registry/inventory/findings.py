@@ -11,26 +11,20 @@ from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
-from runlane.events import scrub_text
-from runlane.registry.inventory import events, history
+from runlane.events import EVENT_CATALOG, scrub_text
+from runlane.registry.inventory import events, history, rechecks
 from runlane.registry.inventory.observations import (
-    MISSES_TO_CLOSE,
     CheckCoverage,
     MergeJob,
     MergeTracker,
     Observation,
-    can_prove_absence,
-    check_coverage,
     chunks,
     deduplicate,
-    inconclusive_urls,
     read_ahead,
 )
-from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import (
     ServiceIds,
     filter_own_records,
-    find_rescans,
     find_services,
     pin_assets,
 )
@@ -56,7 +50,7 @@ _RECORD_COLUMNS: Final = tuple(
 """The columns that are copied from record fields of the same name."""
 
 _COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint,
-  discriminator, reference_urls, profile_key, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
+  discriminator, reference_urls, profile_key, witness, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
 
 _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
@@ -90,6 +84,9 @@ _HAS_PROFILE: Final = f"(excluded.profile_key NOTNULL OR excluded.tool_id = ANY 
 _LATEST_MATCHES: Final = f"""CASE WHEN {_NEW_RANK} > {_OLD_RANK} THEN excluded.matches
   WHEN {_NEW_RANK} = {_OLD_RANK} THEN v.matches || excluded.matches ELSE v.matches END"""
 
+_ENDED_AT: Final = "coalesce(v.unreachable_at, v.resolved_at, v.closed_at)"
+_IS_BACK: Final = f"excluded.last_seen >= {_ENDED_AT}"
+
 _UPSERT: Final = f"""
 INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
 SELECT {_COLUMNS}, matched.*
@@ -101,63 +98,20 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
   {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
-  status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
-  triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
+  witness = CASE WHEN NOT {_IS_PREFERRED} THEN v.witness
+                 WHEN excluded.tool_id = v.tool_id THEN coalesce(excluded.witness, v.witness)
+                 ELSE excluded.witness END,
+  status = CASE WHEN {_IS_BACK} THEN 'open' ELSE v.status END,
+  triage = CASE WHEN {_IS_BACK} THEN NULL ELSE v.triage END,
+  status_reason = CASE WHEN excluded.last_seen < GREATEST(v.rechecked_at, {_ENDED_AT})
+                       THEN v.status_reason END,
+  unreachable_at = CASE WHEN v.unreachable_at > excluded.last_seen THEN v.unreachable_at END,
+  closed_at = CASE WHEN v.closed_at > excluded.last_seen THEN v.closed_at END,
   {entry_presence_sql("v", "resolved_at")}
 RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, v.fingerprint,
           v.last_seen AS at, v.url, old.effective_severity AS previous_severity,
           v.{IS_OPEN} AND v.severity_rank > old.severity_rank AS is_raised,
-          old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
-"""
-
-# A job without a port covers the UDP ports of its checks.
-# OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
-_MISSED: Final = f"""
-  FROM json_to_recordset($1::text::json) AS job (
-    workspace_id uuid, asset_id uuid, run_id uuid, tool_id text, observed_at timestamptz, port int, path text,
-    checks text[], profile_key bytea, inconclusive text[], inconclusive_checks text[], tags text[])
-  CROSS JOIN LATERAL (
-    SELECT * FROM vulnerabilities v
-    WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")}
-    OFFSET 0) v
-  WHERE v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
-    AND v.check_id <> ALL (job.inconclusive_checks)
-    AND (v.profile_key = job.profile_key AND (cardinality(job.tags) = 0 OR v.tags && job.tags)
-         OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks)
-            AND (v.port IS NOT DISTINCT FROM job.port OR job.port IS NULL AND v.protocol = 'udp')
-            AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)
-"""
-
-# This is the evidence for a retest's result, also of a finding that is accepted or was resolved by hand.
-_RECORD_PASSED: Final = f"""
-INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
-                              observed_at)
-SELECT DISTINCT ON (job.run_id)
-  v.workspace_id, job.run_id, v.id, v.asset_id, 'finding', false, jsonb_build_object('is_rechecked', true),
-  job.observed_at
-{_MISSED} AND v.id = (SELECT rescan_of FROM job_histories WHERE id = job.run_id)
-ON CONFLICT (run_id, entry_id) DO UPDATE SET attributes = run_observations.attributes || excluded.attributes
-"""
-
-# Only open findings resolve automatically. Accepted and false positive ones keep their status.
-_CLOSE: Final = f"""
-WITH missing AS (
-  SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
-    (array_agg(job.run_id ORDER BY job.observed_at DESC))[1] AS run_id
-  {_MISSED} AND v.{IS_OPEN}
-  GROUP BY v.id
-), counted AS (
-  UPDATE vulnerabilities v
-  SET missed = v.missed + m.misses,
-      status = CASE WHEN v.missed + m.misses >= $2 THEN 'resolved' ELSE v.status END,
-      triage = CASE WHEN v.missed + m.misses >= $2 THEN NULL ELSE v.triage END,
-      resolved_at = CASE WHEN v.missed + m.misses >= $2 THEN m.observed_at END
-  FROM missing m
-  WHERE v.id = m.id AND v.{IS_OPEN}
-  RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity,
-            v.resolved_at AS at, m.run_id
-)
-SELECT * FROM counted WHERE at IS NOT NULL
+          old.id IS NULL AS is_new, old.status <> v.status AS is_back, old.status AS status_before
 """
 
 _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
@@ -166,17 +120,12 @@ _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Add the vulnerabilities that these jobs found to the inventory.
 
-    A known finding is marked as resolved once `MISSES_TO_CLOSE` scans in a row no longer find it. A job's
-    findings about hosts that it was not asked to scan are skipped. Credentials in the evidence are redacted.
+    `rechecks` decides about the known findings that they did not report. A job's findings about hosts that it
+    was not asked to scan are skipped. Credentials in the evidence are redacted.
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
-    coverages = {
-        job.job_id: coverage
-        for job in jobs
-        if job.asset_id in assets and (coverage := check_coverage(job.coverage))
-        if coverage.host in assets[job.asset_id].hosts
-    }
+    coverages = await rechecks.read_coverages(conn, jobs, assets)
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         async for chunk in read_ahead(chunks([job for job in jobs if job.tool_id == tool_id], FindingRecord)):
             seen: list[_Seen] = [
@@ -187,7 +136,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
                 ids = await _upsert(conn, seen, services, coverages, tracker)
                 await history.record_findings(conn, ((ids[key], job, record) for key, job, record in seen))
                 await tracker.flush()
-    await _close(conn, jobs, coverages, tracker)
+    await rechecks.apply_rechecks(conn, [job for job in jobs if job.asset_id in assets], coverages, tracker)
 
 
 async def _upsert(
@@ -235,40 +184,15 @@ async def _upsert(
                     )
                 )
             elif row["is_back"]:
-                tracker.events.append(
-                    events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
-                )
-            elif row["is_raised"]:
+                # An unreachable finding was never announced as fixed, so it does not alert again.
+                leaves, change = EVENT_CATALOG.vulnerability, to_row(row, events.FindingChange)
+                leaf = leaves.reachable if row["status_before"] == "unreachable" else leaves.reopened
+                tracker.events.append(events.vulnerability_changed(leaf, change, observed.newest.run_id))
+            if row["is_raised"] and row["status_before"] not in ("resolved", "closed"):
                 tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
 
     tracker.defer(build_events)
     return {row["fingerprint"]: row["id"] for row in rows}
-
-
-async def _close(
-    conn: Connection, jobs: Sequence[MergeJob], coverages: Mapping[UUID, CheckCoverage], tracker: MergeTracker
-) -> None:
-    scans = [
-        {
-            **_job_columns(job, coverage),
-            "run_id": job.run_id,
-            "observed_at": job.observed_at,
-            "port": coverage.port,
-            "path": coverage.path,
-            "checks": coverage.checks,
-            "tags": coverage.tags,
-            "inconclusive_checks": coverage.inconclusive_checks,
-            "inconclusive": inconclusive_urls(job.coverage),
-        }
-        for job in jobs
-        if can_prove_absence(job) and (coverage := coverages.get(job.job_id))
-    ]
-    rescans = await find_rescans(conn, jobs)
-    if repeated := [scan for scan in scans if scan["run_id"] in rescans]:
-        await conn.execute(_RECORD_PASSED, to_json(repeated))
-        scans += repeated * (MISSES_TO_CLOSE - 1)
-    for row in await conn.fetch(_CLOSE, to_json(scans), MISSES_TO_CLOSE) if scans else ():
-        tracker.events.append(events.vulnerability_resolved(to_row(row, events.FindingChange), row["run_id"]))
 
 
 def _rank(record: FindingRecord) -> tuple[object, ...]:
@@ -300,6 +224,7 @@ def _job_columns(job: MergeJob, coverage: CheckCoverage | None) -> dict[str, obj
         "asset_id": job.asset_id,
         "tool_id": job.tool_id,
         "profile_key": key and _bytea(key),
+        "witness": (coverage and coverage.witness) or None,
     }
 
 

@@ -3,7 +3,7 @@
 
 As soon as one scan reports this, the service's HTTP details are cleared, so that later steps do not treat it
 as a web service. After `MISSES_TO_CLOSE` scans have reported it, the service's URLs and technologies are
-marked as gone, and the findings at those URLs are resolved.
+marked as gone, and the findings at those URLs become unreachable.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,6 +12,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
+from runlane.events import EVENT_CATALOG
 from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
@@ -70,16 +71,17 @@ _REMOVE_TECHNOLOGIES: Final = (
     + "RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at"
 )
 
-_RESOLVE_FINDINGS: Final = (
+_MARK_UNREACHABLE: Final = (
     _count_misses_sql(
         "vulnerabilities",
-        "resolved_at",
+        "unreachable_at",
         f"{_OF_ASSET} AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
-        """status = CASE WHEN o.missed + s.misses >= $6 THEN 'resolved' ELSE o.status END,
+        """status = CASE WHEN o.missed + s.misses >= $6 THEN 'unreachable' ELSE o.status END,
+           status_reason = 'Port ' || o.port || ' no longer speaks HTTP.', rechecked_at = s.at,
            triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
     )
     + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, "
-    "o.resolved_at AS at, s.run_id"
+    "o.unreachable_at AS at, s.run_id"
 )
 
 
@@ -108,10 +110,12 @@ async def clear_web_details(
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):
         if row["at"] is not None:
             tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
-    for row in await conn.fetch(_RESOLVE_FINDINGS, *keys, MISSES_TO_CLOSE):
+    for row in await conn.fetch(_MARK_UNREACHABLE, *keys, MISSES_TO_CLOSE):
         if row["at"] is not None:
             change = to_row(row, events.FindingChange)
-            tracker.events.append(events.vulnerability_resolved(change, row["run_id"]))
+            tracker.events.append(
+                events.vulnerability_changed(EVENT_CATALOG.vulnerability.unreachable, change, row["run_id"])
+            )
     if changed := [
         (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
     ]:

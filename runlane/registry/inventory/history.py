@@ -105,7 +105,8 @@ CROSS JOIN LATERAL (
   UNION ALL
   SELECT v.id, 'finding' FROM vulnerabilities v LEFT JOIN asset_services s ON s.id = v.service_id
   WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "a.id")}
-    AND (a.is_missing OR s.missed > 0 OR v.missed > 0 OR v.resolved_at IS NOT NULL AND v.triage IS NULL)
+    AND (a.is_missing OR s.missed > 0 OR v.missed > 0
+         OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL)
   OFFSET 0
 ) entry
 WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o

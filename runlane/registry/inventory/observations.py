@@ -87,6 +87,8 @@ class MergeJob:
     """The scope that the tool claims to have scanned; see the `*_coverage` functions."""
     records: Collection[Record]
     reason: JobReason | None = None
+    error: str | None = None
+    """The tool's message about `reason`."""
     rejections: Mapping[str, int] = field(default_factory=dict)
     """The number of malformed records by reason.
 
@@ -401,6 +403,12 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
     tags: tuple[str, ...] = ()
     """If set, only the profile's checks with one of these tags ran."""
+    ruled_out: tuple[str, ...] = ()
+    """Checks whose service is not there, or refuses the scanner's address."""
+    verified: tuple[str, ...] = ()
+    """Checks, as `CHECK` or `CHECK URL`, whose negative response itself identified the application."""
+    witness: Mapping[str, str] = field(default_factory=dict)
+    """Descriptions that identify the application. A key that is a path applies to the findings below it."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.
@@ -417,15 +425,18 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
 
     An example is `{"host": "a.example.com", "port": 443, "checks": ["weak-tls"]}`. The report may have `url`
     instead of `host` and `port`. Instead of listing `checks`, it may name a set of checks in `profile`.
-    Checks in `ruled_out` count as passed: the software that they test is not there.
     """
     try:
         fields = Fields.from_raw(dict(coverage))
+        witness = Fields.from_raw(coverage.get("witness", {}))
         selection = (
-            fields.texts("checks", 200, MAX_CHECKS) + fields.texts("ruled_out", 200, MAX_CHECKS),
+            fields.texts("checks", 200, MAX_CHECKS),
             fields.excerpt("profile", 16_384),
             fields.texts("inconclusive_checks", 200, MAX_CHECKS),
             fields.texts("tags", 100, MAX_CHECKS),
+            fields.texts("ruled_out", 200, MAX_CHECKS),
+            fields.texts("verified", 4_000, MAX_CHECKS),
+            {name: witness.text(name, 1_000) for name in witness.values},
         )
         if coverage.get("url") is None:
             port = fields.integer_or_none("port", 1, 65_535)

@@ -215,7 +215,11 @@ class FindingRow(_EntryRow):
     tags: list[str]
     status: FindingStatus
     triage: dict[str, object] | None
+    status_reason: str | None
+    rechecked_at: datetime | None
+    unreachable_at: datetime | None
     resolved_at: datetime | None
+    closed_at: datetime | None
     assignee: str | None
     due_on: date | None
     is_overdue: bool

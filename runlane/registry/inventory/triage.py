@@ -1,11 +1,12 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Manual triage of findings: their status, assignee, due date, severity, comments and timeline.
 
-Later scans change none of these, except that they resolve an open finding and reopen a resolved one.
+Later scans change only the status, and not that of an accepted or false positive finding.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from enum import StrEnum
 from typing import Any, Final, TypedDict
 from uuid import UUID
@@ -44,13 +45,20 @@ class FindingStatus(StrEnum):
     OPEN = "open"
     CONFIRMED = "confirmed"
     """Open and verified by a user."""
+    UNREACHABLE = "unreachable"
+    """Its service has gone, which proves no fix. Only scans set this status."""
     RESOLVED = "resolved"
+    CLOSED = "closed"
+    """No longer tracked, without a verified fix."""
     ACCEPTED = "accepted"
     FALSE_POSITIVE = "false_positive"
 
 
 IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
 """The SQL condition for an open finding. Prefix it with the table alias."""
+
+IS_UNSETTLED: Final = "status IN ('open', 'confirmed', 'unreachable')"
+"""The SQL condition for a finding that a scan may resolve. Prefix it with the table alias."""
 
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
 TODAY: Final = cast(func.timezone(query.inline("UTC"), func.statement_timestamp()), Date)
@@ -185,15 +193,41 @@ async def find_expired(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
     """End the acceptances that `find_expired` found, and return their IDs. Idempotent.
 
-    A finding reopens, or resolves if it is known to be gone. Of the exposures that one upgrade closes, only
-    those that have alerted cause an event.
+    A finding reopens, unless its service has gone or it is an exposure that is known to be fixed.
     """
     locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
-    rows = await conn.fetch(_EXPIRE, [row["id"] for row in locked])
+    return await _change_status(conn, _EXPIRE, locked)
+
+
+def _is_long_unreachable(days: int) -> query.Condition:
+    return vulnerabilities.c.unreachable_at + timedelta(days=days) < func.statement_timestamp()
+
+
+async def find_long_unreachable(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+    """Return one page of the findings that have been unreachable for `days` days, across all workspaces."""
+    key = vulnerabilities.c.id
+    statement = select(key).where(_is_long_unreachable(days), key > after)
+    return await query.fetch_values(conn, statement.order_by(key).limit(limit))
+
+
+async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Close the findings that `find_long_unreachable` found, and return their IDs. Idempotent."""
+    locked = await _lock(conn, _is_long_unreachable(days), query.any_of(vulnerabilities.c.id, finding_ids))
+    return await _change_status(conn, _CLOSE, locked)
+
+
+async def _change_status(conn: Connection, statement: str, locked: Sequence[Record]) -> list[UUID]:
+    rows = await conn.fetch(statement, [row["id"] for row in locked])
     leaves = EVENT_CATALOG.vulnerability
+    by_status = {
+        "open": leaves.reopened,
+        "unreachable": leaves.unreachable,
+        "resolved": leaves.resolved,
+        "closed": leaves.closed,
+    }
     events = [
         envelope(
-            leaves.resolved if row["resolved_at"] else leaves.reopened,
+            by_status[row["status"]],
             VulnerabilityChanged(**_identify(row)),
             workspace_id=row["workspace_id"],
             subject=names.vulnerability_subject(row["id"]),
@@ -206,14 +240,10 @@ async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[
     return [row["id"] for row in rows]
 
 
-_EXPIRE: Final = """
-UPDATE vulnerabilities v SET accepted_until = NULL, triage = NULL, (status, resolved_at) = (
-  SELECT CASE WHEN is_gone THEN 'resolved' ELSE 'open' END, CASE WHEN is_gone THEN statement_timestamp() END
-  FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
-    LATERAL (SELECT v.verdict = 'fixed' OR v.last_seen < GREATEST(a.gone_at, s.closed_at) AS is_gone) g
-  WHERE a.id = v.asset_id)
+# Of the exposures that one upgrade closes, only those that have alerted cause an event.
+_CHANGED: Final = """
 WHERE v.id = ANY($1::uuid[])
-RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, resolved_at,
+RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, status,
           statement_timestamp() AS at,
           verdict IS NULL OR verdict <> 'possible' AND NOT EXISTS (
             SELECT FROM service_coverage c
@@ -221,6 +251,24 @@ RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, res
               AND v.id <> ALL (c.alerted_ids)
           ) AS is_announced
 """
+
+_EXPIRE: Final = f"""
+UPDATE vulnerabilities v
+SET accepted_until = NULL, triage = NULL, (status, resolved_at, unreachable_at, status_reason) = (
+  SELECT next, CASE next WHEN 'resolved' THEN statement_timestamp() END,
+    CASE next WHEN 'unreachable' THEN statement_timestamp() END,
+    CASE next WHEN 'unreachable' THEN 'The service has gone.' END
+  FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
+    LATERAL (SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
+                         WHEN v.last_seen < GREATEST(a.gone_at, s.closed_at) THEN 'unreachable'
+                         ELSE 'open' END AS next) g
+  WHERE a.id = v.asset_id)
+{_CHANGED}"""
+
+_CLOSE: Final = f"""
+UPDATE vulnerabilities v
+SET status = 'closed', closed_at = statement_timestamp(), unreachable_at = NULL, triage = NULL
+{_CHANGED}"""
 
 
 async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
@@ -248,8 +296,10 @@ async def _to_columns(
             detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
             raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
     if "status" in values:
-        is_resolved = values["status"] == FindingStatus.RESOLVED
-        values["resolved_at"] = func.coalesce(vulnerabilities.c.resolved_at, now) if is_resolved else None
+        for status in (FindingStatus.UNREACHABLE, FindingStatus.RESOLVED, FindingStatus.CLOSED):
+            since = func.coalesce(vulnerabilities.c[f"{status}_at"], now)
+            values[f"{status}_at"] = since if values["status"] == status else None
+        values["status_reason"] = None
         values["triage"] = {"by": audit.name, "reason": audit.clean_reason, "at": now.isoformat()}
         values["missed"] = 0
     return values

@@ -17,7 +17,8 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'known_findings', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
     SELECT DISTINCT v.check_id || ' ' || v.url FROM vulnerabilities v
     WHERE v.workspace_id = $1 AND v.asset_id = j.asset_id AND v.port = s.port AND v.tool_id = j.tool_id
-      AND (v.resolved_at IS NULL OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
+      AND (coalesce(v.resolved_at, v.closed_at) IS NULL
+           OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
       AND v.url IS NOT NULL
     ORDER BY 1 LIMIT $3
   ) END

@@ -38,6 +38,8 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.RATE_LIMITED: "The server limited the request rate",
     JobReason.SERVER_ERROR: "The server returned errors",
     JobReason.BLOCKED: "A firewall or access rule refused the scanner",
+    JobReason.LOGIN_REQUIRED: "The site is behind a login, so its pages were not checked",
+    JobReason.REDIRECTED: "The site redirects every path elsewhere, so its pages were not checked",
     JobReason.SILENT_PORTS: "Some ports did not respond, so they may be filtered or open",
     JobReason.ALL_PORTS_OPEN: "The host accepts most ports, so only those that sent data are listed",
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",

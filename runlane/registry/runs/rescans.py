@@ -22,7 +22,7 @@ from runlane.registry.definitions.model import BUILTIN, Definition, StepDefiniti
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.inventory import history
 from runlane.registry.inventory.queries import get_finding
-from runlane.registry.inventory.triage import OPEN_STATUSES
+from runlane.registry.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
@@ -33,12 +33,14 @@ from runlane.tools.portlists import format_ports, parse_ports
 
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200
+_UNSETTLED: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
 
 
 class RetestResult(StrEnum):
     RUNNING = "running"
     PRESENT = "present"
     FIXED = "fixed"
+    UNREACHABLE = "unreachable"
     NOT_CHECKED = "not_checked"
 
 
@@ -218,7 +220,7 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
         result, detail = RetestResult.RUNNING, "The retest has not finished."
     elif version:
         # An exposure is not updated while its advisory is being processed.
-        is_unchanged = finding.status in OPEN_STATUSES or (
+        is_unchanged = finding.status in _UNSETTLED or (
             finding.version == version and not finding.resolved_at
         )
         is_affected = (is_unchanged or finding.last_seen > run.created_at) and finding.verdict != "fixed"
@@ -231,7 +233,11 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
     elif evidence["has_passed"]:
         result, detail = RetestResult.FIXED, "The check ran and no longer finds it."
     elif evidence["is_port_closed"] and not evidence["is_port_open"]:
-        result, detail = RetestResult.FIXED, f"Port {finding.port} is closed."
+        result, detail = RetestResult.UNREACHABLE, f"Port {finding.port} is closed."
+    elif finding.status_reason and finding.unreachable_at:
+        result, detail = RetestResult.UNREACHABLE, finding.status_reason
+    elif finding.status_reason and finding.rechecked_at and finding.rechecked_at > run.created_at:
+        result, detail = RetestResult.NOT_CHECKED, finding.status_reason
     else:
         result, detail = RetestResult.NOT_CHECKED, " ".join(problems) or "No job could repeat the check."
     return Retest(run.run_id, run.created_at, result, detail)

@@ -31,6 +31,8 @@ class Exchange(_Section):
     """The response of a protected service. A response that matches neither pattern is inconclusive."""
     when: str | None = None
     """A named group of an earlier `expect`. The exchange is skipped unless that group matched."""
+    rejected: str | None = None
+    """The response of a service that refuses the scanner's address, which proves no fix."""
 
 
 @dataclass(frozen=True)
@@ -76,6 +78,8 @@ class Check(_Section):
     http: HttpRule | None = None
     tcp: Sequence[Exchange] = ()
     udp: Exchange | None = None
+    control: Exchange | None = None
+    """A request that a protected service still answers. Only then do silence and a disconnect prove a fix."""
     detector: Literal["dns", "tls", "ldap", "rsync", "shell", "smb", "ssh"] | None = None
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)
@@ -99,7 +103,7 @@ class Check(_Section):
         sections = {
             "http": document.get("http") and HttpRule(**document["http"]),
             "tcp": [Exchange(**each) for each in document.get("tcp", ())],
-            "udp": document.get("udp") and Exchange(**document["udp"]),
+            **{name: document.get(name) and Exchange(**document[name]) for name in ("udp", "control")},
         }
         return cls(**{**document, **sections})
 
@@ -110,13 +114,18 @@ class Check(_Section):
             return "webcheck" if self.http else "udpcheck"
         return "dnscheck" if self.detector == "dns" else "netcheck"
 
+    @property
+    def exchanges(self) -> list[Exchange]:
+        return [each for each in (*self.tcp, self.udp, self.control) if each]
+
     def compile_patterns(self) -> None:
         """Raise `ValueError` if a pattern is unusable. Never call this in a process that workspaces share."""
         if rule := self.http:
             for pattern in (*rule.match, rule.ignore, rule.match_headers, rule.absent, rule.product):
                 compile_pattern(pattern or "")
-        for exchange in [self.udp] if self.udp else self.tcp:
+        for exchange in self.exchanges:
             compile_pattern(exchange.denied or "")
+            compile_pattern(exchange.rejected or "")
             if compile_pattern(exchange.expect).search(b""):
                 raise ValueError(f"expect: {exchange.expect!r:.80} matches an empty response. Narrow it")
 

@@ -76,7 +76,7 @@ def _find_exchange_problems(check: Check) -> Iterator[str]:
     for value in check.values:
         render(value, {})
     variables = {"value"}
-    for exchange in [check.udp] if check.udp else check.tcp:
+    for exchange in check.exchanges:
         render(exchange.send, {})
         if (count := len(PLACEHOLDER.findall(exchange.send))) > MAX_ITEMS:
             yield f"send: Use at most {MAX_ITEMS} variables, not {count}"

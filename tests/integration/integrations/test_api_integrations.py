@@ -396,6 +396,6 @@ async def test_preset_sets_the_filter_that_suits_the_kind(caller: Caller) -> Non
     refused = await caller.http.post(PATH, json={**github, "preset": "failures"})
 
     assert (hook["events"], hook["min_severity"]) == (new, "high")
-    closing = ["vulnerability.resolved", "vulnerability.status.updated"]
+    closing = ["vulnerability.resolved", "vulnerability.closed", "vulnerability.status.updated"]
     assert (tracker["events"], tracker["min_severity"]) == ([*new, *closing], "low")
     assert "cannot use the preset 'failures'. Use urgent-findings" in refused.json()["detail"]

@@ -1,7 +1,11 @@
 """Merging, resolving and reopening of findings."""
 
+from typing import Any
+from uuid import UUID
+
 import pytest
 
+from runlane.registry.inventory import triage
 from runlane.registry.inventory.observations import CHUNK_SIZE
 from runlane.tools import Category
 from runlane.tools.adapters.nuclei import read_finding
@@ -117,7 +121,69 @@ async def test_udp_finding_resolves_only_if_its_check_is_covered(merge_harness: 
         coverage = {**host, "checks": ["a"], "ruled_out": ["b"]}
         await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=coverage))
 
-    assert [row["check_id"] for row in await merge_harness.rows(ROW) if row["status"] == "open"] == ["c"]
+    statuses = {row["check_id"]: row["status"] for row in await merge_harness.rows(ROW)}
+    assert statuses == {"a": "resolved", "b": "unreachable", "c": "open"}
+
+
+async def make_unreachable(merge_harness: MergeHarness) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+    coverage = {"url": ORIGIN, "ruled_out": ["exposed-git"]}
+    jobs = [merge_harness.job(FINDINGS, minute=minute, coverage=coverage) for minute in (2, 3)]
+    assert types(await merge_harness.merge(FINDINGS, *jobs)) == ["vulnerability.unreachable"]
+
+
+@pytest.mark.parametrize(
+    ("found", "changes", "status", "events"),
+    [
+        ([finding()], {}, "open", ["reachable"]),
+        ([finding(severity="critical")], {}, "open", ["detected", "reachable"]),
+        ([finding()], {"minute": 1}, "unreachable", []),
+        ([], {}, "resolved", ["resolved"]),
+        ([], {"complete": False}, "open", ["reachable"]),
+        ([], {"reachable": False}, "unreachable", []),
+    ],
+)
+async def test_unreachable_finding_follows_the_next_evidence(
+    merge_harness: MergeHarness, found: list[object], changes: dict[str, Any], status: str, events: list[str]
+) -> None:
+    await make_unreachable(merge_harness)
+
+    job = merge_harness.job(FINDINGS, *found, **{"minute": 4, "coverage": COVERAGE} | changes)
+    merged = await merge_harness.merge(FINDINGS, job)
+
+    assert (await merge_harness.row(ROW))["status"] == status
+    assert types(merged) == [f"vulnerability.{name}" for name in events]
+
+
+async def test_unreachable_finding_closes_after_the_period_and_alerts_if_it_returns(
+    merge_harness: MergeHarness,
+) -> None:
+    await make_unreachable(merge_harness)
+    async with merge_harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("UPDATE vulnerabilities SET unreachable_at = now() - interval '31 days'")
+        assert await triage.find_long_unreachable(conn, UUID(int=0), 10, days=32) == []
+        ids = await triage.find_long_unreachable(conn, UUID(int=0), 10, days=30)
+        assert [await triage.close_unreachable(conn, ids, days=30) for _ in "12"] == [ids, []]
+        assert await conn.fetchval("SELECT array_agg(type) FROM outbox") == ["vulnerability.closed"]
+    row = await merge_harness.row(ROW)
+    assert (row["status"], row["resolved_at"]) == ("closed", None)
+
+    back = await merge_harness.merge(
+        FINDINGS, merge_harness.job(FINDINGS, finding(), observed_at=row["closed_at"])
+    )
+
+    assert types(back) == ["vulnerability.reopened"]
+
+
+async def test_external_tool_resolves_nothing_on_a_site_that_the_run_did_not_probe(
+    merge_harness: MergeHarness,
+) -> None:
+    for minute, found in enumerate(([finding()], [], [])):
+        job = merge_harness.job(FINDINGS, *found, tool_id="nuclei", minute=minute, coverage=COVERAGE)
+        await merge_harness.merge(FINDINGS, job)
+
+    row = await merge_harness.row(ROW)
+    assert (row["status"], "no web probe" in row["status_reason"]) == ("open", True)
 
 
 async def test_finding_events_include_the_run_id(merge_harness: MergeHarness) -> None:
@@ -254,7 +320,7 @@ async def test_finding_of_two_tools_is_stored_once_and_resolved_by_the_builtin_c
 async def test_scan_misses_a_finding_only_if_its_tags_select_the_template(
     merge_harness: MergeHarness, tags: list[str], misses: int
 ) -> None:
-    coverage = {"url": ORIGIN, "profile": "p"}
+    coverage = {"url": ORIGIN, "profile": "p", "witness": {"/": "Tomcat"}}
     found = finding("cve-2099-1", tags=["cve", "tomcat"])
     await merge_harness.merge(
         FINDINGS, merge_harness.job(FINDINGS, found, tool_id="nuclei", coverage=coverage)

@@ -35,7 +35,7 @@ UNION SELECT 'port', NULL FROM ports WHERE closed_at IS NULL
 UNION SELECT 'service', stale_at FROM asset_services WHERE closed_at IS NULL
 UNION SELECT 'url', stale_at FROM urls WHERE gone_at IS NULL AND url LIKE '%docs%'
 UNION SELECT name, NULL FROM technologies WHERE gone_at IS NULL
-UNION SELECT check_id, stale_at FROM vulnerabilities WHERE status <> 'resolved'
+UNION SELECT check_id, stale_at FROM vulnerabilities WHERE status NOT IN ('resolved', 'unreachable')
 """
 ADDRESSES = "SELECT addresses FROM assets WHERE workspace_id = $1 AND value = 'app.lab.test'"
 
@@ -246,7 +246,7 @@ async def test_service_details_survive_a_scan_without_detection(site: MergeHarne
     service = "SELECT * FROM asset_services WHERE workspace_id = $1"
 
     assert await scan(site, PORTS, detected, minute=1) == ["asset.certificate.expired"]
-    former_web_server = ["asset.technology.removed", "vulnerability.resolved"]
+    former_web_server = ["asset.technology.removed", "vulnerability.unreachable"]
     assert await scan(site, PORTS, detected, minute=2) == former_web_server
     assert await scan(site, PORTS, PORT, minute=3) == []
     row = await site.row(service)

@@ -187,6 +187,21 @@ async def test_timeline_keeps_every_reason_and_triage_outlives_a_resolution(
     ]
 
 
+async def test_unreachable_finding_is_not_reported_as_fixed(queue: Queue, api: ApiHarness) -> None:
+    await api.pool.execute(
+        """UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = now(),
+           status_reason = 'Port 80 is closed.' WHERE name = 'hsts'"""
+    )
+    report, sarif = await queue.get("report"), await queue.get("report?format=sarif")
+
+    assert [row["status_reason"] for row in report["unreachable"]] == ["Port 80 is closed."]
+    assert (report["overview"]["trend"]["resolved"], report["overview"]["trend"]["unverified"]) == (0, 1)
+    assert "hsts" in {result["ruleId"] for result in sarif["runs"][0]["results"]}
+
+    await queue.change("hsts", status="closed", reason="Retired")
+    assert await queue.checks("status=closed") == ["hsts"]
+
+
 async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
     queue: Queue, api: ApiHarness
 ) -> None:
@@ -209,9 +224,11 @@ async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
         "Marked as open.",
         "The risk was accepted until 2020-01-01.",
     )
-    events = await api.pool.fetch("SELECT data ->> 'check_id', type FROM outbox WHERE type ~ 'ability.re'")
+    events = await api.pool.fetch(
+        "SELECT data ->> 'check_id', type FROM outbox WHERE type ~ 'ability.(un)?re'"
+    )
     assert sorted(map(tuple, events)) == [
-        ("hsts", "vulnerability.resolved"),
+        ("hsts", "vulnerability.unreachable"),
         ("likely", "vulnerability.reopened"),
     ]
 

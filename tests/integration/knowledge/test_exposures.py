@@ -91,6 +91,30 @@ async def test_triage_applies_to_one_host(pipeline: Pipeline, status: str, after
     assert (first.id, after_scan) in await pipeline.rows("id, status", "vulnerabilities")
 
 
+@pytest.mark.parametrize(
+    ("change", "status", "alerts"),
+    [
+        ("closed_at = now()", "unreachable", ["unreachable", "reachable"]),
+        ("server = 'cloudflare'", "unreachable", ["unreachable", "reachable"]),
+        ("server = 'nginx'", "open", []),
+        ("server = 'nginx/1.25.0'", "resolved", ["resolved", "reopened"]),
+    ],
+)
+async def test_only_another_version_resolves_an_exposure(
+    pipeline: Pipeline, change: str, status: str, alerts: list[str]
+) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+    columns = "status, status_reason IS NULL"
+
+    await pipeline.rescan(change)
+    assert await pipeline.rows(columns, "vulnerabilities") == [(status, status == "resolved")]
+
+    await pipeline.rescan("closed_at = NULL, server = 'nginx/1.24.0'")
+    assert await pipeline.rows(columns, "vulnerabilities") == [("open", True)]
+    assert [verb for verb, _ in await pipeline.alerts()] == ["detected", *alerts]
+
+
 async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) -> None:
     target_id = await pipeline.add_service("scanned.test", "nginx/1.24.0")
     await pipeline.add_service("other.test", "nginx/1.24.0")

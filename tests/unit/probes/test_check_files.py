@@ -285,7 +285,12 @@ async def test_silent_host_passes_no_udp_check(monkeypatch: pytest.MonkeyPatch) 
     async with serve_udp([], ignored=1) as options:
         findings, done = await scan(udpcheck.run_job, {}, **options)
 
-    assert (findings, done.coverage) == ([], {})
+    assert (findings, done.reachable, done.coverage["checks"], done.coverage["ruled_out"]) == (
+        [],
+        False,
+        [],
+        [],
+    )
 
 
 async def test_udp_checks_keep_to_the_scope() -> None:

@@ -109,10 +109,10 @@ class TestProbe:
     @pytest.mark.parametrize(
         ("password", "enabled", "tries", "found"),
         [
-            ("admin", True, 2, ["default-login"]),
-            ("password", True, 3, ["default-login"]),
-            ("changed", True, 3, []),
-            ("admin", False, 1, []),
+            ("admin", True, 1, ["default-login"]),
+            ("password", True, 2, ["default-login"]),
+            ("changed", True, 2, []),
+            ("admin", False, 0, []),
         ],
     )
     async def test_default_logins_are_opt_in_and_limited(
@@ -122,8 +122,8 @@ class TestProbe:
         seen: list[str] = []
 
         def reply(request: Request) -> Reply:
-            if request.target == "/":
-                seen.append(request.headers.get("authorization", ""))
+            if "authorization" in request.headers:
+                seen.append(request.headers["authorization"])
             if request.headers.get("authorization") == f"basic {token}".lower():
                 return page("in", COMPLETE)
             return Reply(b"no", status=401, headers={"WWW-Authenticate": 'Basic realm="x"'})

@@ -71,7 +71,9 @@ async def test_dns_findings(resolver: str, host: str, expected: list[str]) -> No
     records, done = await run_job(dnscheck.run_job, {"host": host}, resolver=resolver)
 
     assert [record["check"] for record in records] == expected
-    assert done.coverage == {"host": host, "checks": ["dangling-cname", "open-zone-transfer", "stale-cname"]}
+    coverage: Any = done.coverage
+    finished = sorted(coverage["checks"] + coverage["ruled_out"])
+    assert finished == ["dangling-cname", "open-zone-transfer", "stale-cname"]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +82,8 @@ async def test_dns_findings(resolver: str, host: str, expected: list[str]) -> No
 async def test_failed_lookup_is_inconclusive(resolver: str, label: str, answered: list[str]) -> None:
     records, done = await run_job(dnscheck.run_job, {"host": f"{label}.closed.test"}, resolver=resolver)
 
-    assert (records, done.coverage["checks"], done.reason) == ([], answered, JobReason.INCOMPLETE)
+    assert (records, done.coverage["ruled_out"], done.reason) == ([], answered, JobReason.INCOMPLETE)
+    assert done.coverage["checks"] == []
 
 
 async def test_aliases_are_found_whatever_their_target(resolver: str) -> None:

@@ -101,6 +101,51 @@ async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed:
     assert result.coverage.get("inconclusive") == (None if is_fixed else [f"{site.origin}/old/.env"])
 
 
+@pytest.mark.parametrize(
+    ("config", "reason"),
+    [
+        ("return 302 https://sso.example.test/in?next=$request_uri;", "redirected"),
+        ("return 301 https://challenge.example.test$request_uri;", "redirected"),
+        ("return 401;", "login_required"),
+        (
+            "location / { return 302 /in; } location = /in { return 200 '<input type=password>'; }",
+            "login_required",
+        ),
+        ("return 200 '<title>Are you a robot?</title>';", "blocked"),
+        ("return 200 '<title>Shop</title><div class=h-captcha>';", "blocked"),
+        ("return 200 '<h1>Down for maintenance</h1>';", "blocked"),
+        ("return 301 https://www.app.test$request_uri;", None),
+        ("return 200 '<title>Maintenance planner</title><script src=/app.js></script>';", None),
+    ],
+)
+async def test_site_that_hides_every_path_is_reported(
+    tmp_path: Path, config: str, reason: str | None
+) -> None:
+    with serve(tmp_path, f"default_type text/html; {config}") as (site, _nginx):
+        _, result = await site.scan(webcheck.run_job, only=["exposed-env"])
+
+    assert result.reason == reason
+
+
+@pytest.mark.parametrize("known", [(), ("/.env",)])
+@pytest.mark.parametrize(
+    "block", [page("<title>One moment</title>"), Reply(status=302, headers={"Location": "https://a.test/"})]
+)
+async def test_challenge_that_begins_during_the_scan_is_reported(
+    block: Reply, known: tuple[str, ...]
+) -> None:
+    def respond(request: Request) -> Reply:
+        if any("/." in target for target in (*server.targets, request.target)):
+            return block
+        return page("<title>Shop</title>") if request.target == "/" else Reply(status=404)
+
+    async with serve_http(respond) as server:
+        _, result = await Site(server.port, known=known).scan(webcheck.run_job, only=["exposed-env"])
+
+    assert (result.reason, "changed during the scan" in str(result.error)) == ("blocked", True)
+    assert not (known and result.coverage["checks"])
+
+
 async def test_ban_during_the_scan_is_inconclusive() -> None:
     def respond(_: Request) -> Reply:
         return page("x", status=200 if len(server.requests) == 1 else 403)

@@ -13,3 +13,7 @@ tcp:
   - send: '\0\0\0\x0f\0\x03\0\x04RLNE\0\0\0\0\0\0\0'
     expect: '^\0...RLNE.{4}\0\0'
     denied: '^$'
+# ApiVersions is answered before a login.
+control:
+  send: '\0\0\0\x0a\0\x12\0\0RLNE\0\0'
+  expect: '^\0...RLNE\0\0'

@@ -13,3 +13,7 @@ tcp:
   - send: 'stats\r\n'
     expect: 'STAT (?P<evidence>version \S+)'
     denied: '^CLIENT_ERROR|^\x81|^$'
+# The binary protocol tells its version before a SASL login.
+control:
+  send: '\x80\x0b\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'
+  expect: '^\x81\x0b'

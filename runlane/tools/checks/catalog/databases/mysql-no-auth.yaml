@@ -12,7 +12,7 @@ tested_with: MariaDB
 # A login with an empty password, which is repeated if the server switches to another authentication plugin.
 tcp:
   - expect: '^.\0\0\0\n(?P<evidence>\d[ -~]+)\0'
-    denied: '^..\0.\xff[\x15\x6a\xa2\xe3\x57\x2e\x37][\x04\x06\x0c\x10]'
+    rejected: '^..\0.\xff\x6a\x04'
   - send: '<\0\0\x01\x01\x82\x08\0\0\0\0\x01!\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0root\0\0mysql_native_password\0'
     expect: '^..\0\x02(\0|(?P<switch>\xfe))'
     denied: '^..\0.\xff[\x15\x6a\xa2\xe3\x57\x2e\x37][\x04\x06\x0c\x10]'

@@ -13,4 +13,5 @@ tested_with: PostgreSQL
 tcp:
   - send: '\0\0\0)\0\x03\0\0user\0postgres\0database\0postgres\0\0'
     expect: '^R\0\0\0\x08\0\0\0\0'
+    rejected: '^E.*pg_hba\.conf'
     denied: '^R\0\0..\0\0\0[^\0]|^E.*\0C(28|08P01|3D000)'

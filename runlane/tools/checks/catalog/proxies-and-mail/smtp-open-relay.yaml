@@ -11,7 +11,7 @@ tested_with: Exim
 # The dialogue ends before DATA, so no mail is sent.
 tcp:
   - expect: '(?m)^220 .*\n'
-    denied: '(?m)^5\d\d '
+    rejected: '(?m)^5\d\d '
   - send: 'HELO runlane.example.com\r\n'
     expect: '(?m)^250 .*\n'
     denied: '(?m)^5\d\d '
@@ -20,4 +20,5 @@ tcp:
     denied: '(?m)^5\d\d '
   - send: 'RCPT TO:<runlane@example.net>\r\n'
     expect: '(?m)^(?P<evidence>25[01] [ -~]*)'
+    rejected: '(?i)client host|blocked using|block ?list'
     denied: '(?m)^(5\d\d|454) '

@@ -9,7 +9,7 @@ services: [smtp]
 tested_with: Exim
 tcp:
   - expect: '(?m)^220 .*\n'
-    denied: '(?m)^5\d\d '
+    rejected: '(?m)^5\d\d '
   - send: 'VRFY runlane-no-such-user\r\n'
     expect: '(?m)^55[01] .*\n'
     denied: '(?m)^\d{3} .*\n'

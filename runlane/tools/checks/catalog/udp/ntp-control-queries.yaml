@@ -10,3 +10,7 @@ udp:
   send: '\x16\x02\0\x01\0\0\0\0\0\0\0\0'
   expect: '^[\x16\x56\x96\xd6][\x82\xa2]'
   denied: '^.\xc2'
+# An ordinary time request.
+control:
+  send: '#\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0RUNLANE1'
+  expect: '^.{24}RUNLANE1'
