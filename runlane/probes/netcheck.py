@@ -144,7 +144,7 @@ class _ServiceChecker:
         """Find out whether the service speaks first or uses TLS, unless the port scan already has."""
         expects_tls = self._job.target.tls
         # HTTPS servers answer plain HTTP too, which can mislead a port scan.
-        if expects_tls is False and self._service not in (None, "http"):
+        if expects_tls is False and self._service not in (None, "http") and self._checks:
             return None, Handshake(False, None)
         with await self._egress.connect(*self._endpoint) as sock:
             client, handshake = TlsClient(sock, self._host), Handshake(False, None)
@@ -205,6 +205,10 @@ class _ServiceChecker:
                 if check.services and self._service not in check.services and check.id not in self.results
             )
         for check, error in errors.items():
+            # A retest runs no check of the service's new protocol.
+            is_foreign = self._service and check.services and self._service not in check.services
+            if is_foreign and isinstance(error, exchanges.UnexpectedReply):
+                self.ruled_out.add(check.id)
             # Web servers treat proxy requests in arbitrary ways, and `webcheck` reports their outages.
             if self._service in check.services and self._service != "http":
                 raise ConnectionError(

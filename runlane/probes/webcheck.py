@@ -252,7 +252,7 @@ class _Checker:
         if "CWE-306" not in check.cwe:
             return False
         front = self._witnesses["/"].front
-        is_product = shows_product(rule, response) or shows_product(rule, front and front.response)
+        is_product = shows_product(rule, response) or shows_product(rule, front.response if front else None)
         is_api = response.content_type == "application/json" and _NEEDS_CREDENTIALS.search(response.body)
         if response.status == 403:
             return is_product or bool(is_api)

@@ -23,7 +23,7 @@ from runlane.registry.inventory.observations import (
     non_http_port,
 )
 from runlane.registry.inventory.planner_statistics import of_asset_sql
-from runlane.registry.inventory.subjects import PinnedAsset
+from runlane.registry.inventory.subjects import PinnedAsset, find_rescans
 from runlane.registry.inventory.triage import IS_OPEN
 
 _SERVICES: Final = """
@@ -104,7 +104,9 @@ async def clear_web_details(
     """Record that each job found another protocol than HTTP on the given TCP port of its asset."""
     if not probes:
         return
-    keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in probes])
+    rescans = await find_rescans(conn, [job for job, _ in probes])
+    misses = [*probes, *[each for each in probes if each[0].run_id in rescans] * (MISSES_TO_CLOSE - 1)]
+    keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in misses])
     cleared = {(row["asset_id"], row["port"]): row["id"] for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
     await conn.execute(_CLOSE_URLS, *keys, MISSES_TO_CLOSE)
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):

@@ -141,7 +141,7 @@ async def read_coverages(
     coverages = {
         job.job_id: coverage
         for job in jobs
-        if job.asset_id in assets and (coverage := check_coverage(job.coverage))
+        if job.asset_id and job.asset_id in assets and (coverage := check_coverage(job.coverage))
         if coverage.host in assets[job.asset_id].hosts
     }
     lacking = [

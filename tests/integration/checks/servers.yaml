@@ -423,6 +423,7 @@ Munin:
   needs: munin-node
   ports: [4949]
   weak: [munin-no-auth]
+  twin_refuses: true # It disconnects, which makes the finding unreachable.
   run: mount -t tmpfs none /etc/munin/plugins && munin-node --foreground --config $DIR/node.conf
   files:
     node.conf: "host $ADDRESS\nport 4949\nuser root\ngroup root\nhost_name test\nallow «.*¦^192»"
@@ -596,6 +597,7 @@ PHP-FPM:
   needs: php-fpm8.2
   ports: [9000]
   weak: [fastcgi-no-auth]
+  twin_refuses: true # It disconnects, which makes the finding unreachable.
   run: php-fpm8.2 -nFR -y fpm.conf
   files:
     fpm.conf: |
@@ -846,6 +848,7 @@ xinetd:
   needs: xinetd
   udp: [19]
   weak: [chargen-exposed]
+  twin_blocks: true # It stays silent, which cannot be told from packet loss.
   run: xinetd -dontfork -f xinetd.conf
   files:
     xinetd.conf: |
@@ -871,6 +874,7 @@ Zabbix agent:
   needs: zabbix_agentd
   ports: [10050]
   weak: [zabbix-agent-no-auth]
+  twin_refuses: true # It disconnects, which makes the finding unreachable.
   run: zabbix_agentd -f -c agent.conf
   files:
     agent.conf: "AllowRoot=1\nLogType=console\nPidFile=$DIR/pid\nServer=«0.0.0.0/0¦192.0.2.1»"

@@ -108,7 +108,8 @@ def test_weak_server_fails_and_its_twin_passes(name: str) -> None:
     for twin in twins:
         assert found(twin, above_low=True) <= always
         assert not fixable & found(twin)
-        assert fixable <= set(twin["covered"]) or SERVERS[name].get("twin_blocks")
+        outcome = "ruled_out" if SERVERS[name].get("twin_refuses") else "covered"
+        assert fixable <= set(twin[outcome]) or SERVERS[name].get("twin_blocks")
 
 
 @pytest.mark.slow

@@ -148,7 +148,8 @@ async def test_unreachable_finding_follows_the_next_evidence(
 ) -> None:
     await make_unreachable(merge_harness)
 
-    job = merge_harness.job(FINDINGS, *found, **{"minute": 4, "coverage": COVERAGE} | changes)
+    changes = {"minute": 4, "coverage": COVERAGE, **changes}
+    job = merge_harness.job(FINDINGS, *found, **changes)
     merged = await merge_harness.merge(FINDINGS, job)
 
     assert (await merge_harness.row(ROW))["status"] == status

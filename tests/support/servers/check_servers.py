@@ -44,7 +44,7 @@ async def scan(
 
     `earlier` is the result for the weak host, whose findings the twin is to resolve.
     """
-    results: dict[str, Any] = {"ports": {}, "findings": [], "covered": []}
+    results: dict[str, Any] = {"ports": {}, "findings": [], "covered": [], "ruled_out": []}
 
     async def check(probe: RunJob, **fields: Any) -> None:
         records, done = await run_job(
@@ -52,8 +52,7 @@ async def scan(
         )
         results["findings"] += records
         results["covered"] += done.coverage.get("checks", [])
-        if probe is udpcheck.run_job:
-            results["covered"] += done.coverage.get("ruled_out", [])
+        results["covered" if probe is udpcheck.run_job else "ruled_out"] += done.coverage.get("ruled_out", [])
 
     async def check_port(port: int) -> None:
         if (record := earlier and earlier["ports"].get(port)) is None:
