@@ -3,6 +3,7 @@
 Real servers are scanned before and after a change, and the probes' results are merged as in a run.
 """
 
+import getpass
 import json
 import os
 import socket
@@ -83,7 +84,17 @@ def full_redis(folder: Path, port: int) -> Iterator[None]:
 
 def memcached(*options: str) -> Server:
     def start(folder: Path, port: int) -> AbstractContextManager[object]:
-        argv = [require_program("memcached"), "-u", "nobody", "-l", ADDRESS, "-p", str(port), *options]
+        write_files(folder, {"users": "operator:new\n"})
+        argv = [
+            require_program("memcached"),
+            "-u",
+            getpass.getuser(),
+            "-l",
+            ADDRESS,
+            "-p",
+            str(port),
+            *options,
+        ]
         return run_daemon(argv, folder, (ADDRESS, port))
 
     return start
@@ -96,10 +107,10 @@ def proxy_without_backend(folder: Path, port: int) -> AbstractContextManager[obj
 
 def snmp(community: str) -> Server:
     def start(folder: Path, port: int) -> AbstractContextManager[object]:
-        write_files(folder, {"snmpd.conf": f"rocommunity {community}\n[snmp] persistentDir {folder}\n"})
+        write_files(folder, {"agent.conf": f"rocommunity {community}\n[snmp] persistentDir {folder}\n"})
         argv = [require_program("snmpd"), "-f", "-r", "-m", "", "-I", "-smux", "-Lf", "log", "-C"]
         ports = f"udp:{ADDRESS}:{port},tcp:{ADDRESS}:{port}"
-        return run_daemon([*argv, "-c", "snmpd.conf", ports], folder, (ADDRESS, port))
+        return run_daemon([*argv, "-c", "agent.conf", ports], folder, (ADDRESS, port))
 
     return start
 
@@ -232,7 +243,7 @@ WEAKNESSES = {
         "memcached-no-auth",
         memcached(),
         open={},
-        resolved={"SASL": memcached("-S")},
+        resolved={"password": memcached("-Y", "users")},
         unreachable={"proxy without a backend": proxy_without_backend},
     ),
     "TLS": Weakness(
