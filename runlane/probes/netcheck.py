@@ -183,7 +183,7 @@ class _ServiceChecker:
                             self.results.update(await DETECTORS[check.detector](service))
                 except exchanges.Rejected as error:
                     # An unknown service may disconnect for any reason.
-                    if is_known or not isinstance(error, exchanges.Disconnected):
+                    if self._is_likely(check) or not isinstance(error, exchanges.Disconnected):
                         self.ruled_out.add(check.id)
                         self.has_responded = True
                 except OSError as error:

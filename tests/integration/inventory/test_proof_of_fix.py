@@ -271,6 +271,7 @@ WEAKNESSES = {
         snmp("public"),
         open={"silence": silent_udp},
         resolved={"new community": snmp("secret")},
+        options={"default_logins": True},
         unreachable={"stopped": nothing},
     ),
     "DNS alias": Weakness(
@@ -337,7 +338,7 @@ async def scan(weakness: Weakness, folder: Path, port: int, earlier: Results) ->
         return results | {"nmapcheck": await run_nmap(folder, target)}
     found = earlier.get(weakness.tool, [[]])[0]
     target["known_findings"] = [f"{each['check']} {each['url']}" for each in found if "url" in each]
-    if weakness.options:  # No link leads to this file.
+    if "headers" in options:  # No link leads to this file.
         target["known_findings"] = [f"{weakness.check} http://{HOST}:{port}/account/.env"]
     probe = PROBES[weakness.tool].run_job
     return results | {weakness.tool: await run_job(probe, target, only=[weakness.check], **options)}
