@@ -162,8 +162,6 @@ def _describe(attributes: Mapping[str, Any]) -> dict[str, str]:
     witness = {"protocol": attributes.get("service")}
     if (page := attributes.get("webprobe") or attributes.get("httpx")) and page.get("status"):
         witness["/"] = f"HTTP {page['status']} '{page.get('title') or page.get('server') or ''}'"
-    else:
-        witness["product"] = attributes.get("portprobe", {}).get("product")
     return {name: value for name, value in witness.items() if value}
 
 
@@ -241,7 +239,7 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     """Return how the application differs from the one that had the finding, or None if it is the same."""
     if finding.check_id in coverage.verified or f"{finding.check_id} {finding.url}" in coverage.verified:
         return None
-    if finding.url and _is_external(job) and not coverage.witness.keys() - {"protocol", "product"}:
+    if finding.url and _is_external(job) and not coverage.witness.keys() - {"protocol"}:
         return "no web probe of this run saw the site before the tool ran"
     if not finding.witness:
         return "the scan that found it could not identify it" if coverage.witness else None
