@@ -31,7 +31,7 @@ import pytest
 
 from runlane import probes
 from runlane.core.errors import Invalid
-from runlane.probes import dnscheck, handshakes, identification, proxy, webcrawl, webprobe
+from runlane.probes import dnscheck, handshakes, identification, proxy, web_witness, webcrawl, webprobe
 from runlane.probes.exchanges import Channel, run_exchanges
 from runlane.probes.http1 import ResponseReader
 from runlane.probes.job import Omissions
@@ -239,6 +239,9 @@ async def read_http(head: bytes, body: bytes) -> None:
         "names": webcrawl.find_names([response], "app.test", Omissions()),
     }
     assert_storable(Category.HTTP_PROBE, {"url": str(url), "status": response.status, **record})
+    page = web_witness.Page(response, web_witness._describe(response, url))
+    witness = web_witness.Witness(page, page)
+    orjson.dumps([str(witness), witness.find_obstacle("app.test")])
     rules = (check.http for check in builtin_checks().values() if check.http and check.http.scope != "root")
     orjson.dumps([response.inconclusive, *(find_match(rule, response) for rule in rules)])
 
