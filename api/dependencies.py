@@ -47,8 +47,12 @@ class Access:
         """The caller's identity, which is recorded in events to show who made a change."""
         return replace(self.principal.actor, traceparent=self.traceparent)
 
+    @property
+    def may_intrude(self) -> bool:
+        return self.principal.has(Scope.RUNS_INTRUSIVE)
+
     def audit_context(self, reason: str | None) -> AuditContext:
-        return AuditContext(self.actor, self.principal.name, reason)
+        return AuditContext(self.actor, self.principal.name, reason, self.may_intrude)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +64,7 @@ class PlatformAccess:
     workspace_id: None = None
 
     def audit_context(self, reason: str | None) -> AuditContext:
-        return AuditContext(self.principal.actor, self.principal.name, reason)
+        return AuditContext(self.principal.actor, self.principal.name, reason, may_intrude=True)
 
 
 def get_traceparent(request: Request) -> str | None:

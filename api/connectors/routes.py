@@ -12,6 +12,7 @@ from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import connectors
 from runlane.tools.connectors import Manifest, load_manifest, read_manifest
+from runlane.workspaces.api_keys import Scope
 
 router = create_router("connectors")
 
@@ -35,6 +36,8 @@ async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> Con
     must also allow the image's digest. A platform-wide connector is available to every workspace.
     """
     request = connectors.NewConnector(access.workspace_id, _manifest(body))
+    if request.manifest.read_only and access.workspace_id:  # This lets anyone with `runs:write` run it.
+        access.principal.require(Scope.RUNS_INTRUSIVE)
     row = await connectors.save_connector(access.conn, request, access.audit_context(body.reason))
     return ConnectorChanged.model_validate(row)
 

@@ -23,7 +23,7 @@ FindingId = Annotated[UUID, Path(description="The finding's ID.")]
 async def rescan_asset(access: WriteRuns, asset_id: AssetId) -> RunRef:
     """Repeat an asset's latest scan for that host alone. If a rescan is unfinished, return that one."""
     run = await rescans.plan_rescan(access.conn, access.workspace_id, asset_id)
-    run_id, status = await rescans.start_once(access.conn, run, access.principal.name)
+    run_id, status = await rescans.start_once(access.conn, run, access.audit_context(None))
     return RunRef(run_id=run_id, status=status)
 
 
@@ -38,7 +38,7 @@ async def get_rescan(access: ReadInventory, asset_id: AssetId) -> LatestRescan:
 async def retest_finding(access: WriteRuns, finding_id: FindingId) -> RunRef:
     """Repeat a finding's check, and resolve it if it is fixed. If a retest is unfinished, return that one."""
     run = await rescans.plan_retest(access.conn, access.workspace_id, finding_id)
-    run_id, status = await rescans.start_once(access.conn, run, access.principal.name)
+    run_id, status = await rescans.start_once(access.conn, run, access.audit_context(None))
     return RunRef(run_id=run_id, status=status)
 
 

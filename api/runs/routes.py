@@ -81,7 +81,9 @@ async def start_run(
 
     The run is saved before the response is sent, and the `Location` header has its URL.
     """
-    request = RunRequest(workspace_id=access.workspace_id, created_by=access.principal.name, **dict(body))
+    request = RunRequest(
+        access.workspace_id, created_by=access.principal.name, may_intrude=access.may_intrude, **dict(body)
+    )
     if query.plan:
         plan = await _plan_run(access, resources, request)
         return JSONResponse(plan.model_dump(mode="json"))

@@ -30,6 +30,7 @@ from benchmarks.scan.hosts import (
 )
 from benchmarks.scan.scanners import run_httpx, run_nmap, run_runlane, start_runlane
 from benchmarks.scan.scoring import WEAKNESSES, ScanResults, count_protocols, list_false, list_missed
+from benchmarks.scan.state import list_changes, take_snapshot
 from runlane.tools.adapters.nmap_scripts import SERVICE_SCRIPTS, TLS_SCRIPTS
 from runlane.tools.portlists import format_ports, parse_ports
 
@@ -88,8 +89,14 @@ def compare_on_estate(folder: Path) -> tuple[list[dict[str, object]], list[Bound
     hosts = estate.start_estate(folder)
     scan = partial(run_runlane, folder, ZONE, "--default-logins")
     with start_runlane(folder):
+        before = take_snapshot(hosts)
         builtin = measure(hosts, "Runlane alone", partial(scan, "--no-external"))
         combined = measure(hosts, "Runlane with nmap and httpx", scan)
+        after = take_snapshot(hosts)
+        # This presses Supervisor's buttons, to show that the comparison can fail.
+        run_runlane(folder, f"monitor.{ZONE}", "--ports", "9001", "--no-external", "--intrusive")
+        harm, planted = list_changes(before, after), list_changes(after, take_snapshot(hosts))
+    print(f"Changed by the scans: {harm}\nChanged by an intrusive scan of Supervisor: {planted}", flush=True)
     nmap = partial(run_nmap, "-sV", "-p", _PORTS, *(host.name for host in hosts))
     defaults = measure(hosts, "`nmap -sV -sC`", partial(nmap, "-sC"))
     scripts = measure(
@@ -126,6 +133,8 @@ def compare_on_estate(folder: Path) -> tuple[list[dict[str, object]], list[Bound
         Bound("protocols named alone", count_protocols(builtin.results, hosts), 39, True, ""),
         Bound("results of the bare programs that were lost", len(lost), 0, False, ""),
         Bound("changes reported after adding the programs", len(changes), 0, False, ""),
+        Bound("files, data and processes that the scans changed", len(harm), 0, False, ""),
+        Bound("the same for an intrusive scan of Supervisor", len(planted), 1, True, ""),
         Bound("time alone ÷ `nmap -sV -sC`", builtin.wall_s / defaults.wall_s, 1, False, "×"),
         Bound("time with the programs ÷ piping them by hand", combined.wall_s / piped_s, 1.3, False, "×"),
     ]

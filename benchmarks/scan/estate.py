@@ -1,5 +1,6 @@
 """An estate of real software: ten hosts with known weaknesses, and a correctly configured twin of each."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,20 @@ PACKAGES: Final = (
 )  # fmt: skip
 """Debian 12's packages."""
 
+_STORE_DUMPS: Final = {
+    "etcd": "import urllib.request as r; print(r.urlopen('http://$ADDRESS:2379/v3/kv/range', "
+    """b'{"key": "AA==", "range_end": "AA=="}').read())""",
+    "memcached": "import re, socket; s = socket.create_connection(('$ADDRESS', 11211)); "
+    "s.send(b'stats\\r\\n'); "
+    "print(re.findall(rb'(?:cmd_set|cmd_flush|total_items|delete_misses) \\d+', s.recv(9999)))",
+    "MongoDB": "import pymongo; c = pymongo.MongoClient('$ADDRESS'); print([(d, n, list(c[d][n].find())) "
+    "for d in c.list_database_names() if d != 'config' for n in sorted(c[d].list_collection_names())])",
+    "Redis": "import redis; r = redis.Redis('$ADDRESS'); "
+    "print(r.info()['rdb_changes_since_last_save'], r.lastsave(), r.keys(), sorted(r.config_get().items()))",
+}
+"""Python programs that print a server's data."""
+
+_PYTHON_PACKAGES: Final = ("django", "flask", "jupyterlab", "pymongo", "redis", "supervisor")
 _UV: Final = Path(__file__).parents[2] / ".tools/uv/bin/uv"
 
 
@@ -30,16 +45,17 @@ def find_missing_packages() -> list[str]:
 
 def fill_cache() -> None:
     """Install the servers that Debian does not package. Needs micromamba and a network."""
-    if (CACHE / "complete").exists():
+    marker, content = CACHE / "complete", " ".join(_PYTHON_PACKAGES)
+    if marker.exists() and marker.read_text() == content:
         return
     commands: list[list[str | Path]] = [
-        [_UV, "venv", "-q", "--clear", "--python", sys.executable, CACHE / "python"],
-        [_UV, "pip", "install", "-q", "-p", CACHE / "python", "django", "flask", "jupyterlab", "supervisor"],
+        [_UV, "venv", "-q", "--allow-existing", "--python", sys.executable, CACHE / "python"],
+        [_UV, "pip", "install", "-q", "-p", CACHE / "python", *_PYTHON_PACKAGES],
         ["micromamba", "create", "-qy", "-p", CACHE / "mongodb", "-c", "conda-forge", "mongodb"],
     ]
     for command in commands:
         subprocess.run(command, check=True)
-    (CACHE / "complete").touch()
+    marker.write_text(content)
 
 
 def start_estate(folder: Path) -> list[Host]:
@@ -154,6 +170,7 @@ def _start_tomcat(host: Host) -> None:
     if host.is_weak:
         shutil.copytree("/usr/share/tomcat10-admin/manager", host.folder / "webapps/manager")
     host.make_folder("temp")
+    host.working_files.append("work/")  # Tomcat compiles a page when it is first requested.
     server = (host.folder / "conf/server.xml").read_text()
     host.write("conf/server.xml", server.replace('port="8080"', 'port="8080" address="$ADDRESS"'))
     user = '<user roles="manager-gui" username="tomcat" password="tomcat"/>'
@@ -170,6 +187,7 @@ def _start_prometheus(host: Host) -> None:
     host.write("web.yml", host.choose("{}", f"basic_auth_users: {{{user}}}"))
     command = "prometheus --config.file /dev/null --storage.tsdb.path data --web.config.file web.yml"
     host.serve(f"{command} --web.listen-address $ADDRESS:9090", {9090: "http"})
+    host.working_files.append("data/queries.active")
 
 
 def _start_supervisor(host: Host) -> None:
@@ -177,7 +195,9 @@ def _start_supervisor(host: Host) -> None:
     host.write(
         "supervisord.conf",
         f"[supervisord]\n[inet_http_server]\nport = $ADDRESS:9001\n{login}\n[rpcinterface:supervisor]\n"
-        "supervisor.rpcinterface_factory = supervisor.rpcinterface:make_main_rpcinterface",
+        "supervisor.rpcinterface_factory = supervisor.rpcinterface:make_main_rpcinterface\n"
+        "[program:running]\ncommand = sh -c 'echo Started.; exec sleep 1d'\nstdout_logfile = running.log\n"
+        "[program:stopped]\ncommand = cat\nautostart = false",
     )
     host.serve("supervisord --nodaemon -c supervisord.conf", {9001: "http"})
 
@@ -191,8 +211,22 @@ def _start_postgresql(host: Host) -> None:
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
     host.make_folder("postgresql", "postgres")
     host.run(f"{programs}/initdb --no-sync postgresql", "postgres")
-    host.write("postgresql/pg_hba.conf", f"host all all 0.0.0.0/0 {host.choose('trust', 'scram-sha-256')}")
-    host.serve(f"{programs}/postgres -D postgresql -h $ADDRESS -k ''", {5432: "postgresql"}, "postgres")
+    host.write(
+        "postgresql/pg_hba.conf",
+        f"local all all peer\nhost all all 0.0.0.0/0 {host.choose('trust', 'scram-sha-256')}",
+    )
+    host.serve(
+        f"{programs}/postgres -D postgresql -h $ADDRESS -k $DIR/postgresql", {5432: "postgresql"}, "postgres"
+    )
+    host.dumps["PostgreSQL"] = (
+        "runuser -u postgres -- sh -c 'pg_dumpall -h $DIR/postgresql | grep -v restrict'"
+    )
+    host.working_files += [
+        "postgresql/base/",
+        "postgresql/global/",
+        "postgresql/pg_wal/",
+        "postgresql/pg_xact/",
+    ]
 
 
 def _start_mariadb(host: Host) -> None:
@@ -201,6 +235,8 @@ def _start_mariadb(host: Host) -> None:
     host.write("users.sql", f"GRANT ALL ON *.* TO root@'%' IDENTIFIED BY '{host.choose('', '$PASSWORD')}';")
     command = f"mariadbd {options} --bind-address=$ADDRESS --socket=socket --init-file=$DIR/users.sql"
     host.serve(command, {3306: "mysql"})
+    host.dumps["MariaDB"] = "mariadb-dump --no-defaults -S mariadb/socket --all-databases --skip-dump-date"
+    host.working_files += ["mariadb/aria_log", "mariadb/ib", "mariadb/mysql/"]
 
 
 def _start_stores(host: Host) -> None:
@@ -211,7 +247,9 @@ def _start_stores(host: Host) -> None:
     host.serve(f"memcached -l $ADDRESS {host.choose('', '-Y users')}", {11211: "memcached"}, "nobody")
     login = host.choose("--protected-mode no", "--requirepass $PASSWORD")
     host.serve(f"redis-server --bind $ADDRESS {login}", {6379: "redis"})
-    if host.is_weak:
+    host.working_files += ["mongodb/", "default.etcd/"]
+    if host.is_weak:  # Without a login, nothing could reach the twin's data.
+        host.dumps |= {name: f"python -c {shlex.quote(code)}" for name, code in _STORE_DUMPS.items()}
         url = "http://$ADDRESS:2379"
         host.serve(f"etcd --listen-client-urls {url} --advertise-client-urls {url}", {2379: "http"})
 
@@ -234,6 +272,8 @@ def _start_file_servers(host: Host) -> None:
     host.serve("vsftpd vsftpd.conf", {21: "ftp"})
     host.write("rsyncd.conf", f"[share]\npath = $DIR/share\n{host.choose('', 'auth users = operator')}")
     host.serve("rsync --daemon --no-detach --address $ADDRESS --config $DIR/rsyncd.conf", {873: "rsync"})
+    host.make_folder("samba")
+    host.working_files.append("samba/")  # Its sessions and locks.
     host.write(
         "smb.conf",
         f"""
@@ -243,10 +283,10 @@ def _start_file_servers(host: Host) -> None:
         smb ports = 445
         private dir = $DIR
         ncalrpc dir = $DIR/ncalrpc
-        cache directory = $DIR
-        lock directory = $DIR
-        pid directory = $DIR
-        state directory = $DIR
+        cache directory = $DIR/samba
+        lock directory = $DIR/samba
+        pid directory = $DIR/samba
+        state directory = $DIR/samba
         {host.choose("map to guest = bad user", "restrict anonymous = 2")}
         {host.choose("server min protocol = NT1", "server signing = mandatory")}
         [share]
@@ -298,7 +338,11 @@ def _start_frameworks(host: Host) -> None:
 def _start_registry(host: Host) -> None:
     host.run("htpasswd -cbB users operator $PASSWORD")
     login = host.choose("", "auth: {htpasswd: {path: users, realm: registry}}")
-    host.write("registry.yml", f"version: 0.1\nhttp:\n  addr: $ADDRESS:5000\nstorage: inmemory\n{login}")
+    storage = "storage: {filesystem: {rootdirectory: $DIR/images}}"
+    host.write(
+        "registry.yml",
+        f"version: 0.1\nhttp:\n  addr: $ADDRESS:5000\n{storage}\n{login}",
+    )
     host.serve("docker-registry serve registry.yml", {5000: "http"})
 
 

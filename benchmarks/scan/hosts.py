@@ -40,6 +40,10 @@ class Host:
     protocols: dict[int, str] = field(default_factory=dict)
     """The application protocol of each TCP port."""
     servers: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    dumps: dict[str, str] = field(default_factory=dict)
+    """For each server that stores data, a command that prints it."""
+    working_files: list[str] = field(default_factory=list)
+    """The prefixes of the files that servers rewrite on their own, such as a database's journal."""
 
     def __post_init__(self) -> None:
         self.folder.mkdir(parents=True)
@@ -66,6 +70,13 @@ class Host:
         self.protocols |= protocols
         self.servers.append(self._start(command, user))
 
+    def read_output(self, command: str) -> bytes:
+        process = self._start(command, "root", subprocess.PIPE)
+        output, _ = process.communicate()
+        if process.returncode:
+            raise RuntimeError(f"`{command}` failed on {self.name}:\n{self.read_log()}")
+        return output
+
     def read_log(self) -> str:
         return (self.folder / "log").read_text(errors="replace")[-4_000:]
 
@@ -73,7 +84,7 @@ class Host:
         text = text.replace("$ADDRESS", self.address).replace("$PASSWORD", PASSWORD)
         return text.replace("$DIR", str(self.folder))
 
-    def _start(self, command: str, user: str) -> subprocess.Popen[bytes]:
+    def _start(self, command: str, user: str, stdout: int | None = None) -> subprocess.Popen[bytes]:
         path = f"{CACHE}/python/bin:{CACHE}/mongodb/bin:/usr/sbin:/usr/bin:/sbin:/bin"
         with (self.folder / "log").open("ab") as log:
             return subprocess.Popen(
@@ -84,7 +95,7 @@ class Host:
                 group=pwd.getpwnam(user).pw_gid,
                 start_new_session=True,
                 stdin=subprocess.DEVNULL,
-                stdout=log,
+                stdout=stdout or log,
                 stderr=log,
             )
 

@@ -77,6 +77,7 @@ CREATE TABLE schedules (
   definition_id uuid,
   run jsonb NOT NULL,
   spec jsonb NOT NULL,
+  is_intrusive boolean NOT NULL DEFAULT false,
   version integer NOT NULL DEFAULT 1,
   created_by text,
   expected_at timestamptz,

@@ -156,6 +156,8 @@ class AuditContext:
     actor: Actor | None = None
     name: str | None = None
     reason: str | None = None
+    may_intrude: bool = False
+    """Whether the actor has the permission `runs:intrusive`."""
 
     @property
     def clean_reason(self) -> str | None:

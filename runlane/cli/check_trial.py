@@ -14,10 +14,11 @@ from runlane.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
 from runlane.probes.programs import PROBES
 from runlane.tools import TOOLS
 from runlane.tools.checks import Check, builtin_checks
+from runlane.tools.intrusive import only_reads
 from runlane.tools.urls import MalformedUrl, parse_url
 
 
-def run_trial(name: str, service: str, *, default_logins: bool) -> ExitCode:
+def run_trial(name: str, service: str, *, default_logins: bool, intrusive: bool) -> ExitCode:
     """Run a built-in check or a check file, and print the result. Raises `CommandError` for bad input."""
     documents = [] if name in builtin_checks() else read_checks([Path(name)])
     if len(documents) > 1:
@@ -25,6 +26,8 @@ def run_trial(name: str, service: str, *, default_logins: bool) -> ExitCode:
     check = Check.from_document(documents[0]) if documents else builtin_checks()[name]
     if check.default_login and not default_logins:
         raise CommandError(f"{check.id} sends default passwords. Add --default-logins.", ExitCode.USAGE)
+    if documents and not intrusive and not only_reads(check):
+        raise CommandError(f"{check.id} may change the service. Add --intrusive.", ExitCode.USAGE)
     values: dict[str, Any] = {"checks": documents, "only": [check.id], "default_logins": default_logins}
     findings: list[Mapping[str, object]] = []
 
@@ -36,7 +39,7 @@ def run_trial(name: str, service: str, *, default_logins: bool) -> ExitCode:
         target = ProbeTarget(url.host, "service", port=url.port, url=url.origin if check.http else None)
         if ":" not in service and check.ports:
             service = f"{url.host}:{check.ports[0]}{url.path if check.http else ''}"
-            return run_trial(name, service, default_logins=default_logins)
+            return run_trial(name, service, default_logins=default_logins, intrusive=intrusive)
         if check.tool != "dnscheck":  # Unlike the probes' DNS client, this also reads /etc/hosts.
             target.address = str(min(socket.getaddrinfo(url.host, url.port))[4][0])
         values["start_urls"] = [str(url)]

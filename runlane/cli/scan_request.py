@@ -79,6 +79,7 @@ def parse_request(  # One argument per option of the command.
     templates: Sequence[Path] = (),
     options: Sequence[str] = (),
     default_logins: bool = False,
+    intrusive: bool = False,
     checks: Sequence[Path] = (),
     reports: Sequence[Path] = (),
     fail_on: str | None = None,
@@ -112,6 +113,8 @@ def parse_request(  # One argument per option of the command.
         shared["start_urls"] = start_urls
     if default_logins:
         shared["default_logins"] = True
+    if intrusive:
+        shared["intrusive"] = True
     if no_external and (templates or definition != DEFAULT_DEFINITION):
         raise _usage("--no-external conflicts with --definition and --nuclei-templates. Remove one.")
     if templates:

@@ -21,6 +21,7 @@ from runlane.scanner.tool_runners import create_program_batch
 from runlane.tools import TOOLS, parse_records
 from runlane.tools.adapters import ADAPTERS, required_programs, subfinder
 from runlane.tools.adapters.adapter import PerJob
+from runlane.tools.outcomes import JobReason
 
 TOOLSETS: Final = sorted({TOOLS[name].toolset.value for name in ADAPTERS})
 
@@ -63,7 +64,7 @@ EXPECTATIONS: Final = {
     "nuclei": _Expectation(
         "the match of a test template",
         {"check": "runlane-verify"},
-        {"templates": [_TEMPLATE], "community": "none"},
+        {"templates": [_TEMPLATE], "community": "none", "intrusive": True},
     ),
     "subfinder": _Expectation(
         "a name with dnsx (subfinder needs third parties, so it was not run)", {"name": _HOST}
@@ -114,7 +115,7 @@ async def _verify(tool: str, host: ProgramHost, lab: Lab) -> Verification:
     is_found = any(
         all(getattr(record, name) == value for name, value in expected.record.items()) for record in records
     )
-    if is_found and result.outcome is Outcome.COMPLETED and result.reason is None:
+    if is_found and result.outcome is Outcome.COMPLETED and result.reason in (None, JobReason.WITHHELD):
         return Verification(tool, Verdict.OK, host.versions[tool], f"Found {expected.description}.")
     problem = result.error or f"The program exited normally with {len(records)} other results."
     return Verification(

@@ -47,16 +47,16 @@ HOME = Site(
     icon=_icon(1),
     headers=SECURITY_HEADERS,
     generator="Hugo 0.128.0",
-    disallow=("/drafts/", "/internal/report"),
+    disallow=("/drafts/", "/internal/reports"),
     sitemap=("/", "/about", "/press/2025"),
     pages=(
         SitePage("/", title="Lab home", links=("/about", "/team#people", "news/"), scripts=("/js/site.js",)),
         SitePage("/about", title="About the lab", links=("/", "./team", "https://elsewhere.example/")),
-        SitePage("/team", title="The team", links=("/about", "/contact", "/team/gone")),
-        SitePage("/contact", title="Contact", forms=("/contact/send",)),
-        SitePage("/news/", title="News", links=("first", "second?full=1", "../about")),
-        SitePage("/news/first", title="First news", links=("second",)),
-        SitePage("/news/second", title="Second news", links=("first",)),
+        SitePage("/team", title="The team", links=("/about", "/contact", "/team/history")),
+        SitePage("/contact", title="Contact", forms=("/contact/search",)),
+        SitePage("/news/", title="News", links=("1", "2?lang=en", "../about")),
+        SitePage("/news/1", title="First news", links=("2",)),
+        SitePage("/news/2", title="Second news", links=("1",)),
         SitePage("/press/2025", title="Press 2025", text="Found by the sitemap alone."),
         SitePage("/drafts/", title="Drafts", text="Found by robots.txt alone."),
         SitePage("/js/site.js", text="document.title += '';", content_type=_SCRIPT),
@@ -71,18 +71,18 @@ APP = Site(
         SitePage(
             "/",
             title="Lab app",
-            links=("/login", "/calendar?month=1", "/go", "mailto:nobody@lab.test", "javascript:void(0)"),
+            links=("/login", "/calendar?month=1", "/portal", "mailto:nobody@lab.test", "javascript:void(0)"),
             forms=("/search",),
             scripts=("/assets/app.js", "/assets/vendor.js"),
         ),
-        SitePage("/login", title="Log in", links=("/forgot",), forms=("/session",)),
-        SitePage("/forgot", title="Forgot password", links=("/login", "/")),
+        SitePage("/login", title="Log in", links=("/help",), forms=("/signin",)),
+        SitePage("/help", title="Forgot password", links=("/login", "/")),
         SitePage("/search", title="Search", links=("/search?page=2", "/")),
         SitePage("/calendar?month=1", title="January", links=("/calendar?month=2",)),
         SitePage("/calendar?month=2", title="February", links=("/calendar?month=3", "/calendar?month=1")),
         SitePage("/calendar?month=3", title="March", links=("/calendar?month=4",)),
         SitePage("/calendar?month=4", title="April", text="One link further than a crawl goes."),
-        SitePage("/go", status=302, location="/landing", title="302 Found"),
+        SitePage("/portal", status=302, location="/landing", title="302 Found"),
         SitePage("/landing", title="Landing", links=("/login",)),
         SitePage("/assets/app.js", text="void 0;", content_type=_SCRIPT),
         SitePage("/assets/vendor.js", text="void 1;", content_type=_SCRIPT),
@@ -101,7 +101,7 @@ SHOP = Site(
         SitePage("/item/1", title="Item 1", links=("/item/2", "/cart")),
         SitePage("/item/2", title="Item 2", links=("/item/1", "/item/3")),
         SitePage("/item/3", title="Item 3", links=("/",)),
-        SitePage("/cart", title="Cart", forms=("/checkout",)),
+        SitePage("/cart", title="Cart", forms=("/search",)),
         SitePage("/cart.js", text="void 2;", content_type=_SCRIPT),
         _env_file("APP_KEY=lab-not-a-key", "DB_PASSWORD=lab-not-a-password", "DEBUG=false"),
     ),
@@ -168,12 +168,10 @@ BLOG = Site(
             "/",
             title="Index of /thoughts, a blog",
             text="How .git/HEAD with ref: refs/heads/main, .env with KEY=VALUE and Index of / get exposed.",
-            links=("/posts/git", "/posts/index-of"),
+            links=("/posts/1", "/posts/2"),
         ),
-        SitePage("/posts/git", title="What .git/HEAD tells", links=("/", "/posts/index-of")),
-        SitePage(
-            "/posts/index-of", title="Index of /", text="Parent Directory: a story.", links=("/posts/git",)
-        ),
+        SitePage("/posts/1", title="What .git/HEAD tells", links=("/", "/posts/2")),
+        SitePage("/posts/2", title="Index of /", text="Parent Directory: a story.", links=("/posts/1",)),
         SitePage("/.git/HEAD", title="Not here", text="You looked for .git/HEAD. Nice try.", status=403),
     ),
 )
@@ -203,8 +201,8 @@ DEV = Site(
     server="Werkzeug/3.0.1 Python/3.11.7",
     headers={"X-Content-Type-Options": "nosniff"},  # only one of the required headers
     pages=(
-        SitePage("/", title="Dev box", links=("/debug",), scripts=("/dev.js",)),
-        SitePage("/debug", title="Debug", links=("/",)),
+        SitePage("/", title="Dev box", links=("/status",), scripts=("/dev.js",)),
+        SitePage("/status", title="Debug", links=("/",)),
         SitePage("/dev.js", text="void 3;", content_type=_SCRIPT),
         _GIT_HEAD,
         _env_file("export STRIPE_SECRET_KEY=lab-not-a-key", "PORT=8000"),
@@ -214,9 +212,9 @@ DEV = Site(
 SMALL = Site(
     server=_NGINX,
     pages=(
-        SitePage("/", title="Small lab", links=("/one",)),
-        SitePage("/one", title="One", links=("/", "/two")),
-        SitePage("/two", title="Two"),
+        SitePage("/", title="Small lab", links=("/page-1",)),
+        SitePage("/page-1", title="One", links=("/", "/page-2")),
+        SitePage("/page-2", title="Two"),
         _GIT_HEAD,
     ),
 )
@@ -233,6 +231,6 @@ ADMIN = Site(
 IPV6 = Site(
     server="Caddy",
     headers=SECURITY_HEADERS,
-    pages=(SitePage("/", title="Lab over IPv6", links=("/hello",)), SitePage("/hello", title="Hello")),
+    pages=(SitePage("/", title="Lab over IPv6", links=("/welcome",)), SitePage("/welcome", title="Hello")),
 )
 """Reachable only over IPv6."""

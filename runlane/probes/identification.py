@@ -1,7 +1,9 @@
 """Identification of the protocol and product behind an open TCP port.
 
-A service that sends no greeting gets the opening message of each known protocol, one per connection, until it
-replies in kind. None of these messages carries a password or changes data.
+A service that sends no greeting gets the opening message of its port's protocol, a TLS handshake and an HTTP
+request. If it rejects one of them, it gets the opening message of each known protocol, one per connection,
+until it replies in kind. A service that swallows them may be a printer or a serial line, so only an intrusive
+scan continues. None of the messages carries a password or a command that changes data.
 """
 
 import asyncio
@@ -17,6 +19,7 @@ from typing import Final
 from runlane.probes.banners import decode_banner, describe_software, identify, read_banner
 from runlane.probes.handshakes import Handshake, TlsClient
 from runlane.probes.tls import describe_session
+from runlane.tools.harmless import LISTEN_ONLY_PORTS, may_send_to
 
 REPLY_TIMEOUT_S: Final = 3.0
 STAGGER_S: Final = 0.25
@@ -171,13 +174,21 @@ class ServiceIdentifier:
     def __init__(self, connect: Callable[[], Awaitable[socket.socket]], host: str, port: int) -> None:
         self.fields: dict[str, object] = {"banner": None, "tls": None, "certificate": None}
         self.has_replied = False
+        self.is_withheld = False
+        """Whether requests that might have identified the service were left out as not harmless."""
+        self._has_hung_up = False
         self._connect = connect
         self._host = host
         self._port = port
 
-    async def run(self, *, is_brief: bool = False) -> None:
+    async def run(self, *, is_brief: bool = False, is_intrusive: bool = False) -> None:
         """Identify the service. With `is_brief`, give up on a port that ignores both TLS and HTTP."""
         with suppress(OSError):
+            if self._port in LISTEN_ONLY_PORTS and not is_intrusive:
+                with await self._connect() as sock:
+                    await self._read_greeting(sock, None)
+                self.is_withheld = not may_send_to(self._port, str(self.fields.get("service")))
+                return
             if await self._try([probe for probe in PROBES if self._port in probe.ports]):
                 return
             may_greet_late = self._port in _GREETING_PORTS and not is_brief
@@ -186,15 +197,22 @@ class ServiceIdentifier:
             # A port that ignored the handshake has had its HTTP request.
             if (self.has_replied or self.fields["tls"] is not None) and await self._try([_HTTP]):
                 return
-            if self.has_replied or not is_brief:
+            has_rejected = self._has_hung_up or self.fields["tls"] is False
+            if self.has_replied or (not is_brief and (has_rejected or is_intrusive)):
                 await self._try(PROBES)
+            else:
+                self.is_withheld = not is_brief
+
+    async def _read_greeting(self, sock: socket.socket, timeout_s: float | None) -> bool:
+        if banner := await read_banner(sock, timeout_s):
+            self.has_replied = True
+            self.fields |= {"banner": banner, "tls": False, **identify(banner)}
+        return bool(banner)
 
     async def _listen(self, timeout_s: float | None) -> bool:
         """Wait for a greeting, in plain text and then inside TLS. Return whether requests are pointless."""
         with await self._connect() as sock:
-            if banner := await read_banner(sock, timeout_s):
-                self.has_replied = True
-                self.fields |= {"banner": banner, "tls": False, **identify(banner)}
+            if await self._read_greeting(sock, timeout_s):
                 return True
             client = TlsClient(sock, self._host)
             if (handshake := await self._handshake(client)) is None:
@@ -248,13 +266,15 @@ class ServiceIdentifier:
                     self._match(probe, await client.request(probe.request))
                 return
             async with asyncio.timeout(REPLY_TIMEOUT_S):
-                await loop.sock_sendall(sock, probe.request)
-                while len(reply) < _MAX_REPLY_BYTES and (
-                    data := await loop.sock_recv(sock, _MAX_REPLY_BYTES)
-                ):
-                    reply += data
-                    if self._match(probe, reply):
-                        return
+                with suppress(ConnectionError):
+                    await loop.sock_sendall(sock, probe.request)
+                    while len(reply) < _MAX_REPLY_BYTES and (
+                        data := await loop.sock_recv(sock, _MAX_REPLY_BYTES)
+                    ):
+                        reply += data
+                        if self._match(probe, reply):
+                            return
+            self._has_hung_up = True
 
     def _match(self, probe: ServiceProbe, reply: bytes) -> bool:
         self.has_replied |= bool(reply)

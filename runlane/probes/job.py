@@ -116,8 +116,10 @@ class Omissions:
             notes.append(f"{listed}{f' and {others} more' if others > 0 else ''}: {note}" if listed else note)
         if (others := len(self._subjects) - _MAX_LISTED_NOTES) > 0:
             notes.append(f"There are {others} more omissions.")
-        reason = JobReason.PARTLY_FAILED if self.has_failure else result.reason or JobReason.INCOMPLETE
-        return replace(result, reason=reason, error=" ".join(notes))
+        reason = JobReason.INCOMPLETE if result.reason in (None, JobReason.WITHHELD) else result.reason
+        return replace(
+            result, reason=JobReason.PARTLY_FAILED if self.has_failure else reason, error=" ".join(notes)
+        )
 
 
 def unwrap_error(error: Exception) -> Exception:
@@ -181,6 +183,11 @@ class ProbeOptions:
     @property
     def denied(self) -> DenyList:
         return parse_denied(self.deny)
+
+    @property
+    def is_intrusive(self) -> bool:
+        """Whether the probe may send what is not known to be harmless."""
+        return self.values.get("intrusive") is True
 
     def integer(self, name: str, default: int, low: int, high: int) -> int:
         value = self.values.get(name)

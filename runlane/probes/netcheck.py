@@ -86,6 +86,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             note = f"Not all checks of {host}:{port} could run: {str(error) or 'The connection timed out.'}"
     if reason is None and (unanswered := checker.list_unanswered()):
         job.omissions.add("The service gave no usable answer. Check it by hand.", *unanswered)
+    if reason is None and checker.is_withheld:
+        reason, note = JobReason.WITHHELD, "The protocol is unknown, so only the port's usual checks ran."
     coverage = await emit_findings(checks, checker.results, {"host": host, "port": port}, emit)
     coverage["ruled_out"] = sorted(checker.ruled_out)
     is_own = checker.subject == host
@@ -113,6 +115,7 @@ class _ServiceChecker:
         self.subject: str | None = None
         """The name that the service's certificate is for."""
         self.has_responded = False
+        self.is_withheld = False
         self._egress = egress
         self._job = job
         self._host = target_host(job.target)
@@ -164,7 +167,9 @@ class _ServiceChecker:
         return banner, handshake
 
     async def _check_protocol(self, banner: str | None, *, uses_tls: bool) -> None:
-        """Run the checks of the service's protocol and port. An unknown service gets all that could apply."""
+        """Run the checks of the service's protocol and port. An unknown one also gets those that its
+        greeting suggests, and if it has none and the scan is intrusive, all that could apply.
+        """
         connections = asyncio.Semaphore(_MAX_CONNECTIONS)
         # One run of a detector answers all of its checks.
         checks = {(check.detector, check.detector or check.id): check for check in self._checks}.values()
@@ -197,7 +202,9 @@ class _ServiceChecker:
             await run(check)
         others = [check for check in checks if not self._is_likely(check)]
         if self._service is None and not any(self.results.values()):
-            await asyncio.gather(*(run(check) for check in others if _could_apply(check, banner)))
+            guesses = [check for check in others if _could_apply(check, banner)]
+            self.is_withheld = bool(guesses) and banner is None and not self._job.options.is_intrusive
+            await asyncio.gather(*map(run, () if self.is_withheld else guesses))
         if any(self._service in check.services for check in self._checks if check.id in self.results):
             self.ruled_out.update(
                 check.id

@@ -10,7 +10,7 @@ from typing import Final
 from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.identification import ServiceIdentifier
-from runlane.probes.job import BadInput, EgressDenied, Emit, Omissions, ProbeJob, ProbeResult
+from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.port_discovery import PortDiscovery, retry_exhausted
 from runlane.probes.stream import serve_stream
 from runlane.probes.tls import note_certificate_omissions
@@ -50,6 +50,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
     scans = [PortDiscovery(egress, address, ports, concurrency) for address in addresses[:MAX_ADDRESSES]]
     problems: dict[JobReason, str] = {}
+    withheld: set[int] = set()
 
     async def run_scan(scan: PortDiscovery) -> None:
         discovery = asyncio.timeout_at(started + job.options.timeout_s * SEND_FRACTION)
@@ -65,7 +66,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         is_crowded = len(found) >= max(IMPLAUSIBLE_PORTS, len(ports) / 2)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(started + job.options.timeout_s * _IDENTIFY_FRACTION) as naming:
-                await _identify(scan.address, found, concurrency, job.omissions, is_brief=is_crowded)
+                await _identify(scan.address, found, concurrency, job, is_brief=is_crowded)
         if discovery.expired() or naming.expired():
             problems[JobReason.INCOMPLETE] = (
                 "The job ran out of time. Raise the rate limit or scan fewer ports."
@@ -74,6 +75,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         if is_crowded and len(mute) >= IMPLAUSIBLE_PORTS:
             scan.silent |= mute
             problems[JobReason.ALL_PORTS_OPEN] = f"{len(mute)} ports accepted a connection but sent nothing."
+        withheld.update(port for port in found.keys() - scan.silent if found[port].is_withheld)
         for port in sorted(found.keys() - scan.silent):
             await emit({"port": port, "protocol": "tcp", "address": scan.address, **found[port].fields})
 
@@ -81,6 +83,12 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         for scan in scans:
             group.create_task(run_scan(scan))
     result = _conclude(scans, addresses, ports, problems)
+    if withheld:
+        note = f"Not identified, as they may be fragile devices: ports {format_ports(sorted(withheld))}."
+        result.reason, result.error = (
+            result.reason or JobReason.WITHHELD,
+            f"{note} {result.error or ''}".strip(),
+        )
     if result.error and job.target.ports:
         result.error = f"Ports {ports[0]} to {ports[-1]}: {result.error}"
     return result
@@ -90,7 +98,7 @@ async def _identify(
     address: str,
     found: dict[int, ServiceIdentifier],
     concurrency: int,
-    omissions: Omissions,
+    job: ProbeJob,
     *,
     is_brief: bool,
 ) -> None:
@@ -99,9 +107,9 @@ async def _identify(
     async def work() -> None:
         for port in pending:
             endpoint = format_endpoint(address, port)
-            with omissions.isolate(endpoint):
-                await found[port].run(is_brief=is_brief)
-            note_certificate_omissions(found[port].fields["certificate"], endpoint, omissions)
+            with job.omissions.isolate(endpoint):
+                await found[port].run(is_brief=is_brief, is_intrusive=job.options.is_intrusive)
+            note_certificate_omissions(found[port].fields["certificate"], endpoint, job.omissions)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(min(concurrency, len(found))):

@@ -22,6 +22,7 @@ from runlane.probes.stream import serve_stream
 from runlane.probes.web import TIME_BUDGET, candidate_urls, web_result
 from runlane.tools import TOOLS
 from runlane.tools.browser import ENVIRONMENT, EXECUTABLES, FLAGS, PATH_VARIABLE, can_use_sandbox
+from runlane.tools.harmless import LISTEN_ONLY_PORTS, is_harmless
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import PathExclusions
 from runlane.tools.records import MAX_PNG_BYTES
@@ -49,6 +50,50 @@ class NoScreenshot(Exception):
     """An error for a web page that cannot be displayed. Retrying the screenshot would not help."""
 
 
+class _RequestFilter:
+    """The decision which of a browser's requests are sent. All jobs of a batch have the same options."""
+
+    def __init__(self) -> None:
+        self._exclusions = PathExclusions()
+        self._is_intrusive = False
+        self._start_urls: set[Url] = set()
+        self._entry_requests: set[str] = set()
+        """The IDs of the requests for start URLs and their redirects."""
+
+    def add_job(self, job: ProbeJob, start_url: Url) -> None:
+        self._exclusions, self._is_intrusive = job.options.path_exclusions(), job.options.is_intrusive
+        self._start_urls.add(start_url)
+
+    async def handle(self, session: "CDPSession", event: dict[str, Any]) -> None:
+        from playwright.async_api import Error
+
+        request = {"requestId": event["requestId"]}
+        with suppress(Error):  # The page may have closed.
+            if self._allows(event):
+                await session.send("Fetch.continueRequest", request)
+            else:  # Unlike other errors, this one leaves the page in place if it was navigating.
+                await session.send("Fetch.failRequest", {**request, "errorReason": "Aborted"})
+
+    def _allows(self, event: dict[str, Any]) -> bool:
+        method, kind, exclusions = event["request"]["method"], event["resourceType"], self._exclusions
+        try:
+            url = parse_url(event["request"]["url"])
+        except MalformedUrl:
+            return False
+        if kind in ("Script", "Stylesheet", "Font") and re.search(r"\.(?:m?js|css|woff2?)$", url.path):
+            exclusions = replace(exclusions, allows_unsafe=True)  # A page needs files like delete-dialog.js.
+        if exclusions.covers(url):
+            return False
+        if self._is_intrusive:  # GraphQL pages need POST requests to load.
+            return method in ("GET", "HEAD", "OPTIONS") or (method == "POST" and kind in ("XHR", "Fetch"))
+        if url.port in LISTEN_ONLY_PORTS and all(url.port != each.port for each in self._start_urls):
+            return False
+        is_entry = url in self._start_urls or event.get("redirectedRequestId") in self._entry_requests
+        if is_entry:
+            self._entry_requests.add(event["requestId"])
+        return method in ("GET", "HEAD") and (is_entry or is_harmless(url))
+
+
 class SharedBrowser:
     """A browser that starts with the first job and restarts after a crash."""
 
@@ -57,7 +102,7 @@ class SharedBrowser:
         self._resources = AsyncExitStack()
         self._driver: Playwright | None = None
         self._browser: Browser | None = None
-        self._exclusions = PathExclusions()
+        self._filter = _RequestFilter()
 
     async def close(self) -> None:
         async with self._lock:
@@ -67,8 +112,8 @@ class SharedBrowser:
         deadline = asyncio.get_running_loop().time() + job.options.timeout_s * TIME_BUDGET
         url, egress = candidate_urls(job.target)[0], Egress(job.options)
         coverage = {"url": str(url)}
-        self._exclusions = job.options.path_exclusions()  # All jobs of a batch have the same options.
-        if self._exclusions.covers(url):
+        self._filter.add_job(job, url)
+        if job.options.path_exclusions().covers(url):
             raise EgressDenied(f"{url} is excluded from scanning.")
         address = await egress.resolve_target(job.target)
         if address is None:
@@ -112,7 +157,7 @@ class SharedBrowser:
         session = await browser.new_browser_cdp_session()
 
         async def on_request(event: dict[str, Any]) -> None:
-            await _filter_request(session, event, self._exclusions)
+            await self._filter.handle(session, event)
 
         session.on("Fetch.requestPaused", on_request)
         await session.send("Fetch.enable")
@@ -126,32 +171,6 @@ def _find_browser() -> str:
         if path := shutil.which(name):
             return path
     raise FileNotFoundError(f"No browser is on PATH. Install {EXECUTABLES[0]}.")
-
-
-async def _filter_request(session: "CDPSession", event: dict[str, Any], exclusions: PathExclusions) -> None:
-    """Allow or block one request that the browser is about to send.
-
-    Requests for excluded paths are blocked, as are methods other than GET, HEAD and OPTIONS. As an exception,
-    scripts may send POST requests, because GraphQL pages need them to load.
-    """
-    from playwright.async_api import Error
-
-    method = event["request"]["method"]
-    is_query = method == "POST" and event["resourceType"] in ("XHR", "Fetch")
-    if event["resourceType"] in ("Script", "Stylesheet", "Font") and re.search(
-        r"\.(?:m?js|css|woff2?)(?:\?|$)", event["request"]["url"]
-    ):
-        exclusions = replace(exclusions, allows_unsafe=True)  # A page needs files such as delete-dialog.js.
-    try:
-        is_excluded = exclusions.covers(parse_url(event["request"]["url"]))
-    except MalformedUrl:
-        is_excluded = True
-    request = {"requestId": event["requestId"]}
-    with suppress(Error):  # The page may have closed.
-        if not is_excluded and (method in ("GET", "HEAD", "OPTIONS") or is_query):
-            await session.send("Fetch.continueRequest", request)
-        else:
-            await session.send("Fetch.failRequest", {**request, "errorReason": "BlockedByClient"})
 
 
 async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: Url, deadline: float) -> str:
@@ -172,6 +191,10 @@ async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: U
         accept_downloads=False,
         service_workers="block",
     ) as context:
+        if not job.options.is_intrusive:
+            # The request filter sees no WebSockets. These get a mock, and the ways around it are removed.
+            await context.route_web_socket(re.compile(""), lambda _socket: None)
+            await context.add_init_script("delete Worker; delete SharedWorker; delete WebSocketStream")
         visit = _PageVisit(await context.new_page(), proxy)
         remaining_s = deadline - asyncio.get_running_loop().time()
         if remaining_s < job.options.timeout_s / 4:

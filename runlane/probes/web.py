@@ -21,6 +21,7 @@ from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, Pr
 from runlane.probes.resolver import DnsLookupError
 from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.tls import permissive_context, read_session
+from runlane.tools.harmless import LISTEN_ONLY_PORTS, is_harmless
 from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import select_start_urls
@@ -126,6 +127,7 @@ class WebClient:
         """Further pages at which a crawl begins."""
         self.exclusions = job.options.path_exclusions()
         self.omissions = job.omissions
+        self._is_intrusive = job.options.is_intrusive
         self._target = job.target
         self._egress = Egress(job.options)
         self._custom_headers = job.options.headers()
@@ -191,6 +193,10 @@ class WebClient:
                 self._failed_retries = self._failed_retries + 1 if response.status in _THROTTLED else 0
         return response
 
+    def may_follow(self, url: Url) -> bool:
+        """Return whether the scan may request a URL that a page refers to."""
+        return self._is_intrusive or is_harmless(url)
+
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
         """Check whether an error response, such as a 403, means that the site has banned the scanner.
 
@@ -217,6 +223,8 @@ class WebClient:
     def _check_path(self, url: Url) -> None:
         if self.exclusions.covers(url):
             raise EgressDenied(f"{url} is excluded from scanning.")
+        if url.port in LISTEN_ONLY_PORTS and url.port != self.start.port and not self._is_intrusive:
+            raise EgressDenied(f"Port {url.port} may belong to a device that a request would disturb.")
 
     async def _send(self, url: Url, max_body: int, request: bytes) -> WebResponse:
         if self._idle[url.origin] and self._loop.time() < self._deadline:

@@ -336,12 +336,15 @@ class _Checker:
             linked = (response.links.resolve(link.url, each) for each in references if each)
             urls += (url for url in dict.fromkeys(linked) if url and url.origin == self._root.origin)
         for url in urls:
+            is_known = (url is link.url and link.is_trusted) or self._client.may_follow(url)
             path = "/"
             for segment in url.path.split("/")[1:-1]:
                 # No more than `MAX_DIRECTORIES` can be checked, so a full set is reported as an omission.
                 if segment in ("", ".git") or len(self._directories) >= 10 * MAX_DIRECTORIES:
                     break
                 path += f"{segment}/"
+                if not (is_known or self._client.may_follow(self._locate(path, "/"))):
+                    break  # The directory may be an action, as in `/jobs/1/retry/now`.
                 self._directories.add(path)
 
     async def _check_page(self, page: WebResponse) -> None:

@@ -1,8 +1,8 @@
 """A breadth-first crawler for one website, starting from its root, `start_urls`, robots.txt and sitemap.xml.
 
-Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form is requested
-without form data. Three kinds of URL are reported but never requested: the URLs of non-GET forms, URLs with
-an excluded path, and links that change state, such as a logout link.
+Every URL found is reported, but it is requested only if it is known to be harmless or the scan is intrusive.
+Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form counts as a
+link. Even an intrusive scan skips non-GET forms, excluded paths and links such as `/logout`.
 """
 
 import asyncio
@@ -20,7 +20,9 @@ from runlane.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOpt
 from runlane.probes.responses import Inconclusive, WebResponse
 from runlane.probes.stream import serve_stream
 from runlane.probes.web import MAX_BODY_BYTES, MAX_SCRIPT_BYTES, NoHttpResponse, WebClient, web_result
+from runlane.probes.web_detectors import find_listing
 from runlane.tools import TOOLS
+from runlane.tools.harmless import has_harmless_query, is_document
 from runlane.tools.hosts import is_under
 from runlane.tools.outcomes import JobReason
 from runlane.tools.records import MAX_LINKED_NAMES
@@ -41,6 +43,7 @@ _COSTLY_PAGE_S: Final = 0.1
 _LOCATION: Final = re.compile(
     r"<(?:\w{1,20}:)?loc>(?:\s*<!\[CDATA\[([^<>]{1,4000})\]\]>\s*|([^<]{1,4000}))</", re.IGNORECASE
 )
+_SITEMAP: Final = re.compile(r"\.xml(\.gz)?$")
 _ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
 _HOST: Final = re.compile(r"(?://|\\/\\/)([a-z0-9_][a-z0-9_.-]{2,252})")
 _DEFAULT_PAGE: Final = re.compile(
@@ -58,6 +61,10 @@ class Link:
     source: str
     is_followed: bool = True
     depth: int = 0
+    is_trusted: bool = False
+    """Whether the link's origin shows that it is harmless, whatever its name. A sitemap does, for example."""
+    is_entry: bool = False
+    """Whether this is a start URL or a redirect from one."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -86,6 +93,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         coverage["inconclusive"] = sorted(crawler.hidden)
     result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
     result.complete &= crawler.is_exhaustive
+    if result.reason is None and crawler.withheld:
+        note = f"Links that were not followed: {len(crawler.withheld)}, such as {min(crawler.withheld):.100}"
+        return replace(result, reason=JobReason.WITHHELD, error=note, complete=False)
     is_empty = result.complete and not has_application
     return replace(result, reason=JobReason.NO_APPLICATION) if is_empty else result
 
@@ -110,6 +120,8 @@ class Crawler:
         self.is_reachable = False
         self.hidden: set[str] = set()
         """URLs that are excluded or need authorization. Pages below them may exist unseen."""
+        self.withheld: list[str] = []
+        """The path of each link that only an intrusive scan follows."""
         self._client = client
         self._start = client.start
         self._pages_left = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
@@ -119,8 +131,8 @@ class Crawler:
         self._refusal: WebResponse | None = None
 
     async def run(self) -> None:
-        others = (Link(url, "start") for url in self._client.start_urls)
-        level = [Link(self._start, "start"), *self._take_new(others, 0)]
+        others = [Link(url, "start", is_trusted=True, is_entry=True) for url in self._client.start_urls]
+        level = [Link(self._start, "start", is_trusted=True, is_entry=True), *self._take_new(others, 0)]
         for depth in range(1, self._max_depth + 2):
             current, level = level, []
             for offset in range(0, len(current), _CONCURRENCY):
@@ -156,8 +168,9 @@ class Crawler:
         spent_s = time.thread_time() - started
         await asyncio.sleep(spent_s if spent_s > _COSTLY_PAGE_S else 0)
 
-    def _take_new(self, links: Iterable[Link], depth: int) -> Iterator[Link]:
+    def _take_new(self, links: Sequence[Link], depth: int) -> Iterator[Link]:
         """Yield the same-origin links that have not been seen yet, up to `MAX_URLS` in total."""
+        trusted = {link.url: link for link in links if link.is_trusted}
         for link in links:
             if link.url.origin != self._start.origin or link.url in self._found:
                 continue
@@ -165,7 +178,9 @@ class Crawler:
                 self._omit(f"The crawl stopped at its limit of {MAX_URLS} URLs. Narrow it with start_urls.")
                 break
             self._found.add(link.url)
-            yield replace(link, depth=depth)
+            yield replace(
+                trusted.get(link.url, link), source=link.source, is_followed=link.is_followed, depth=depth
+            )
 
     async def _visit(self, links: Sequence[Link]) -> list[Link]:
         """Request the links concurrently, pass each response to `on_url`, and return the pages' links."""
@@ -178,7 +193,7 @@ class Crawler:
                 if self.is_reachable:
                     with self._client.omissions.isolate(link.url):
                         await self._on_url(link, response)
-                found += find_links(response) if response else ()
+                found += _mark_trusted(find_links(response), link, response) if response else ()
         return found
 
     async def _follow(self, link: Link) -> WebResponse | None:
@@ -187,6 +202,9 @@ class Crawler:
         if self._client.exclusions.covers(link.url):
             if replace(self._client.exclusions, allows_unsafe=True).covers(link.url):
                 self.hidden.add(str(link.url))
+            return None
+        if not (link.is_trusted or self._client.may_follow(link.url)):
+            self.withheld.append(link.url.path + ("?…" if link.url.query else ""))
             return None
         if self._pages_left <= 0:
             self._omit("The crawl stopped at its page limit. Raise max_pages.")
@@ -230,13 +248,17 @@ class Crawler:
                         sitemaps.append(url)
                     else:
                         links.append(Link(url, "robots"))
-        return links + [Link(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
+        listed = await self._read_sitemaps(sitemaps)
+        return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
 
     async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
         found: list[Url] = []
         seen: set[Url] = set()
         for url in queue:  # Sitemap indexes and redirects extend the queue during iteration.
             if url.origin != self._start.origin or url in seen:
+                continue
+            if not (self._client.may_follow(url) or (_SITEMAP.search(url.path) and has_harmless_query(url))):
+                self.withheld.append(url.path)
                 continue
             if len(seen) >= _MAX_SITEMAPS:
                 self._omit(
@@ -292,6 +314,26 @@ def find_links(response: WebResponse) -> list[Link]:
     if response.redirect is not None:
         links.append(Link(response.redirect, "link"))
     return list(dict.fromkeys(links))
+
+
+def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Iterator[Link]:
+    """Mark the links that the page shows to be harmless.
+
+    These are the redirect that every visitor of a start page follows, a redirect that only adds a slash, the
+    subdirectories in a directory listing, and the HTML files next to a page that was served from a file.
+    """
+    is_listing = find_listing(page) is not None
+    is_static = is_listing or {"last-modified", "etag"} <= page.headers.keys()
+    for link in links:
+        url = link.url
+        if url == page.redirect:
+            is_trusted = parent.is_entry or url == replace(page.url, path=f"{page.url.path}/")
+            yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
+        else:
+            is_subdirectory = url.path.startswith(page.url.path) and url.path.endswith("/") and not url.query
+            yield replace(
+                link, is_trusted=(is_listing and is_subdirectory) or (is_static and is_document(url))
+            )
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: Omissions) -> list[str]:

@@ -167,7 +167,7 @@ async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
     links = (tag.attributes for tag in response.page.tags if tag.name == "link")
     icons = (link.get("href", "") for link in links if "icon" in link.get("rel", "").lower().split())
     url = resolve_link(response.url, next(icons, "/favicon.ico"))
-    if url is None or url.origin != response.url.origin:
+    if url is None or url.origin != response.url.origin or not client.may_follow(url):
         return None
     try:
         favicon = await client.get(url)

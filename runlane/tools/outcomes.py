@@ -33,6 +33,7 @@ class JobReason(StrEnum):
     TLS_REJECTED = "tls_rejected"
     NO_APPLICATION = "no_application"  # the crawl saw only errors or a server's default page
     NO_SCREENSHOT = "no_screenshot"
+    WITHHELD = "withheld"  # requests that are not known to be harmless were not sent
     INCOMPLETE = "incomplete"  # a limit was reached, or part of the result was lost
     PARTLY_FAILED = "partly_failed"  # one port, page or check raised an unexpected error
 

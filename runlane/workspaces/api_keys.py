@@ -52,6 +52,7 @@ class Scope(StrEnum):
     TARGETS_WRITE = "targets:write"
     RUNS_READ = "runs:read"
     RUNS_WRITE = "runs:write"
+    RUNS_INTRUSIVE = "runs:intrusive"
     POLICIES_WRITE = "policies:write"
     JOBS_READ = "jobs:read"
     JOBS_WRITE = "jobs:write"

@@ -43,7 +43,7 @@ async def retest_finding(context: Context, finding_id: UUID) -> Form:
 
 def _confirm(context: Context, run: StartRun, done: Done) -> Form:
     async def submit(_: object) -> Done:
-        await rescans.start_once(context.access.conn, run, context.access.principal.name)
+        await rescans.start_once(context.access.conn, run, context.access.audit_context(None))
         return done
 
     return Form(

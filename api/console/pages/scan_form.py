@@ -30,7 +30,7 @@ SCAN_TYPES: Final = {
     "third_party_discovery": "Standard, plus subfinder, which sends domains to third parties",
 }
 """What each built-in definition runs."""
-SHARED_OPTIONS: Final = frozenset({"ports", "resolver", "default_logins"})
+SHARED_OPTIONS: Final = frozenset({"ports", "resolver", "default_logins", "intrusive"})
 """The form's fields that are options of every step."""
 
 
@@ -42,6 +42,7 @@ class ScanOptions(RequestModel):
     ports: Annotated[Printable, pydantic.Field(max_length=2000)] | None = None
     resolver: Name | None = None
     default_logins: bool = False
+    intrusive: bool = False
     screenshots: bool = False
 
 
@@ -65,6 +66,10 @@ async def describe_missing_programs(context: Context) -> str:
 async def load_scan_fields(context: Context) -> list[Field]:
     saved = await list_definitions(context.access, validate(PageQuery, {"limit": MAX_LIMIT, "sort": "name"}))
     definitions = SCAN_TYPES | {each.name: each.name for each in saved.items}
+    intrusive_fields = [
+        Field("default_logins", "Try default passwords", "Failed sign-ins can lock accounts."),
+        Field("intrusive", "Intrusive scan", "Tries exploits and follows unknown links. May change targets."),
+    ]
     return [
         Field("hosts", "Targets", "Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
         Field("tags", "Target tags", ""),
@@ -80,7 +85,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
         Field("ports", help="Such as 22,443,8000-8100."),
         Field("resolver", "DNS server", "An IP address, optionally with a port."),
         await load_network_field(context, "The network of the entered targets."),
-        Field("default_logins", "Try default passwords", "Failed sign-ins can lock accounts."),
+        *(intrusive_fields if context.can(Scope.RUNS_INTRUSIVE) else ()),
         Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
     ]
 

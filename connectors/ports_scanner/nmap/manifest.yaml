@@ -28,14 +28,15 @@ ipv6: ["-6"]
 input: argv
 output: nmap-xml
 network: targets
+read_only: true
 options:
   ports: {type: ports}
   timing: {type: integer, low: 1, high: 5, default: 4}
   retries: {type: integer, low: 0, high: 10, default: 2}
-  banners:  # The script tries TLS on silent ports, so it leaves out those of printers.
+  banners:  # The script tries TLS on silent ports, so it gets only those of protocols that greet.
     type: flag
     default: true
-    argv: [--script, banner, --script-args, "banner.timeout=2s,banner.ports='1-9099,9108-65535'"]
+    argv: [--script, banner, --script-args, "banner.timeout=2s,banner.ports='21-23,25,110,143,587,2222,3306'"]
 limits:
   memory_mb: 256
   cpus: 1

@@ -36,6 +36,9 @@ def try_check(
     default_logins: Annotated[
         bool, typer.Option("--default-logins", help="Allow a check that sends default passwords.")
     ] = False,
+    intrusive: Annotated[
+        bool, typer.Option("--intrusive", help="Allow a check file whose requests may change the service.")
+    ] = False,
 ) -> None:
     """Run one check against one service, directly from this machine.
 
@@ -44,4 +47,4 @@ def try_check(
     """
     from runlane.cli.check_trial import run_trial
 
-    raise typer.Exit(run_trial(check, service, default_logins=default_logins))
+    raise typer.Exit(run_trial(check, service, default_logins=default_logins, intrusive=intrusive))

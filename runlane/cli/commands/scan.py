@@ -36,6 +36,12 @@ def scan(
     default_logins: Annotated[
         bool, typer.Option("--default-logins", help="Try vendors' default passwords. May lock accounts.")
     ] = False,
+    intrusive: Annotated[
+        bool,
+        typer.Option(
+            "--intrusive", help="Also try exploits and follow unknown links. May change the targets."
+        ),
+    ] = False,
     checks: Annotated[
         list[Path] | None,
         typer.Option("--checks", metavar="PATH", help="Add a check file or a directory of them. Repeatable."),
@@ -100,6 +106,7 @@ def scan(
         templates=templates or (),
         options=options or (),
         default_logins=default_logins,
+        intrusive=intrusive,
         checks=checks or (),
         reports=reports or (),
         fail_on=fail_on,

@@ -26,6 +26,7 @@ schedules = table(
     nullable("definition_id", sa.Uuid),
     required("run", JSONB),  # Run template: definition, targets, groups, tags, config, priority.
     required("spec", JSONB),
+    required("is_intrusive", sa.Boolean, default="false"),
     required("version", sa.Integer, default="1"),
     nullable("created_by", sa.Text),
     nullable("expected_at", Timestamp),  # Earliest firing not yet recorded, if any.

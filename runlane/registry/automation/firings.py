@@ -170,6 +170,7 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audi
     does at a scheduled time. Not idempotent: each call adds an entry to the schedule's history.
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
+    schedule.require_permission(audit)
     due_at = schedule.as_of
     row = await _fire(conn, schedule, due_at, audit.name or "unknown")
     subject, ordinal = names.schedule_subject(schedule_id), due_at.isoformat()
@@ -357,6 +358,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         schedule_id=schedule.id,
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
+        may_intrude=schedule.is_intrusive,
     )
     return (await start_run(conn, start)).run_id
 

@@ -16,7 +16,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core import names
-from runlane.core.errors import Invalid, NotFound
+from runlane.core.errors import Forbidden, Invalid, NotFound
 from runlane.core.names import validate_resource_name
 from runlane.db import locks, query
 from runlane.db.commands import enqueue_schedule_sync
@@ -26,9 +26,12 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.events import EVENT_CATALOG, Leaf, envelope
 from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing, validate_spec
+from runlane.registry.definitions.permission import check_opt_in, check_permission
+from runlane.registry.definitions.profiles import with_profiles
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.targets.selection import find_missing_targets, pin_groups
+from runlane.workspaces.api_keys import Scope
 
 QUOTA: Final = Quota("schedule", schedules, 200)
 LISTED_FIRINGS: Final = 5
@@ -68,6 +71,8 @@ class ScheduleRow:
     name: str
     run: dict[str, Any]
     spec: dict[str, Any]
+    is_intrusive: bool
+    """Whether its scan was intrusive when the schedule was saved. If not, an intrusive one is skipped."""
     version: int
     created_by: str | None
     created_at: datetime
@@ -75,6 +80,15 @@ class ScheduleRow:
     paused_at: datetime | None
     deleted_at: datetime | None
     as_of: datetime
+
+    def require_permission(self, audit: AuditContext) -> None:
+        """Raise `run.intrusive` if the schedule is intrusive and the actor lacks the permission for that."""
+        if self.is_intrusive and not audit.may_intrude:
+            detail = (
+                f"Schedule '{self.name}' is intrusive, so starting it needs the permission "
+                f"'{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it."
+            )
+            raise Forbidden(detail, code="run.intrusive")
 
     @property
     def timing(self) -> ScheduleTiming:
@@ -113,8 +127,10 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
         Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
             field.
         Conflict: `schedule.duplicate`, `schedule.too_many`.
+        Forbidden: `run.intrusive`.
     """
-    values = await _validate(conn, request, await query.fetch_value(conn, select(query.clock_timestamp())))
+    now = await query.fetch_value(conn, select(query.clock_timestamp()))
+    values = await _validate(conn, request, now, audit)
     await QUOTA.reserve(conn, request.workspace_id, _IS_LIVE)
     await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     statement = insert(schedules).values(workspace_id=request.workspace_id, created_by=audit.name, **values)
@@ -138,12 +154,13 @@ async def update_schedule(
         Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
             field.
         Conflict: `schedule.duplicate`.
+        Forbidden: `run.intrusive`.
     """
     current = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     check_version("schedule", current=current.version, expected=changes.version)
     run, spec = {**current.run, **changes.run}, {**current.spec, **changes.spec}
     request = NewSchedule(workspace_id, changes.name or current.name, run, spec)
-    values = await _validate(conn, request, current.as_of)
+    values = await _validate(conn, request, current.as_of, audit)
     if request.name != current.name:
         await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     if spec != current.spec and current.paused_at is None:
@@ -173,6 +190,7 @@ async def resume_schedule(
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     if schedule.paused_at is None:
         return schedule
+    schedule.require_permission(audit)
     expected_at = schedule.timing.next_firing(schedule.as_of)
     return await _apply(conn, schedule_id, audit, "resumed", paused_at=None, expected_at=expected_at)
 
@@ -235,15 +253,21 @@ async def lock_desired_schedules(
     return desired
 
 
-async def _validate(conn: Connection, request: NewSchedule, now: datetime) -> dict[str, object]:
+async def _validate(
+    conn: Connection, request: NewSchedule, now: datetime, audit: AuditContext
+) -> dict[str, object]:
     """Validate a schedule request and return its column values.
 
     Target groups are stored by id, so that renaming one does not break the schedule.
     """
     validate_resource_name(request.name)
     errors, run = validate_spec(request.spec, now), dict(request.run)
+    is_intrusive = False
     try:
-        await configure_definition(conn, request.workspace_id, run["definition"], run["config"])
+        resolved = await configure_definition(conn, request.workspace_id, run["definition"], run["config"])
+        steps = (await with_profiles(conn, request.workspace_id, resolved.definition)).steps
+        is_intrusive = check_permission(steps, may_intrude=audit.may_intrude)
+        check_opt_in(steps)
     except Invalid as error:
         errors.update(error.fields or {"definition": error.detail})
     if missing := await find_missing_targets(conn, request.workspace_id, list(map(UUID, run["targets"]))):
@@ -257,7 +281,7 @@ async def _validate(conn: Connection, request: NewSchedule, now: datetime) -> di
     if errors:
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)
-    return {"name": request.name, "run": run, "spec": dict(request.spec)}
+    return {"name": request.name, "run": run, "spec": dict(request.spec), "is_intrusive": is_intrusive}
 
 
 async def _update(conn: Connection, schedule_id: UUID, **values: object) -> ScheduleRow:

@@ -24,7 +24,13 @@ from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import config_profiles, secrets
 from runlane.registry.definitions import connectors
-from runlane.registry.definitions.model import INLINE_CREDENTIAL_ERROR, Definition, validate_options
+from runlane.registry.definitions.model import (
+    INLINE_CREDENTIAL_ERROR,
+    Definition,
+    StepDefinition,
+    validate_options,
+)
+from runlane.registry.definitions.permission import check_permission
 from runlane.tools import TOOLS
 from runlane.tools.connectors import Connector
 
@@ -73,10 +79,13 @@ async def save_profile(conn: Connection, request: NewProfile, audit: AuditContex
         Invalid: `tool.unknown`; `config_profile.invalid`, listing every invalid option;
             `definition.inline_secret`, if inline credentials are the only errors; `config_profile.too_large`.
         Conflict: `config_profile.too_many`.
+        Forbidden: `run.intrusive`.
     """
     connector = await _find_connector(conn, request)
     await run_in_thread(request.workspace_id, lambda: _validate_options(request, connector))
     tool_id = request.tool_id if connector is None else connector.tool_id
+    step = StepDefinition(request.tool_id, request.name, tool_id, config=request.options, connector=connector)
+    check_permission([step], may_intrude=audit.may_intrude)
     # The profile being replaced does not count, so it can be updated when the quota is full.
     await QUOTA.reserve(conn, request.workspace_id, _TOOL_AND_NAME.not_in([(tool_id, request.name)]))
     options = dict(request.options)

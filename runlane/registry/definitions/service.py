@@ -27,6 +27,7 @@ from runlane.registry.definitions.model import (
     load_definition,
     parse_definition,
 )
+from runlane.registry.definitions.permission import check_permission
 from runlane.registry.definitions.profiles import with_profiles
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
@@ -128,10 +129,12 @@ async def save_definition(
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID; `config_profile.unknown`.
         Conflict: `definition.builtin` if the name is that of a built-in definition; `definition.too_many`.
+        Forbidden: `run.intrusive`.
     """
     name, body = definition.name, definition.as_json()
     validate_resource_name(name)
-    await with_profiles(conn, workspace_id, definition)
+    steps = (await with_profiles(conn, workspace_id, definition)).steps
+    check_permission(steps, may_intrude=audit.may_intrude)
     if name in BUILTIN:
         raise Conflict(
             f"The name '{name}' belongs to a built-in scan definition. Choose another name.",

@@ -37,6 +37,7 @@ from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
 from runlane.tools import TOOLS, Category, FanOut
 from runlane.tools.addresses import is_internal_only, parse_address
+from runlane.tools.harmless import may_send_to
 from runlane.tools.portlists import PRINTER_PORTS
 from runlane.tools.products import NON_WEB_SERVICES
 from runlane.tools.targets import TargetKind
@@ -354,7 +355,11 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
         subjects = [row for row in rows if row.get("confirmed_service") not in NON_WEB_SERVICES]
     elif step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].names_only:
         subjects = [row for row in rows if parse_address(row["spec"]["host"]) is None]
-    subjects = await select_nmap_subjects(conn, step["workspace_id"], step["tool_id"], subjects)
+    if step["fans_out"] == FanOut.SERVICES and not step["config"].get("intrusive"):
+        subjects = [each for each in subjects if may_send_to(each["spec"]["port"], each["spec"]["service"])]
+        if step["tool_id"] == "nuclei":  # It would try dozens of TLS handshakes on an unknown service.
+            subjects = [each for each in subjects if any(map(each["spec"].get, ("service", "tls", "url")))]
+    subjects = await select_nmap_subjects(conn, step, subjects)
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])
     return await conn.fetch(

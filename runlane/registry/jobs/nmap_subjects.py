@@ -2,18 +2,23 @@
 
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
-from uuid import UUID
 
 from runlane.db.connection import Connection, Record
 from runlane.tools.adapters.nmap_scripts import SERVICE_SCRIPTS
+from runlane.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.tools.portlists import format_ports
 
 _Subjects: TypeAlias = Sequence[Record | dict[str, Any]]
 
-# The row without an address is for a name that the worker resolves.
+# The row without an address is for a name that the worker resolves. Unless the scan is intrusive ($3), nmap
+# gets only the ports whose protocol is known, because it would probe the others blindly.
 _OPEN_PORTS: Final = """
 SELECT asset_id, host(address) AS address, array_agg(DISTINCT port ORDER BY port) AS ports FROM ports
 WHERE workspace_id = $1 AND asset_id = ANY ($2::uuid[]) AND protocol = 'tcp' AND closed_at IS NULL
+  AND ($3 OR EXISTS (
+    SELECT FROM asset_services s
+    WHERE (s.workspace_id, s.asset_id, s.port, s.protocol) = ($1, ports.asset_id, ports.port, 'tcp')
+      AND s.service IS NOT NULL AND (s.port <> ALL ($4::int[]) OR s.banner IS NOT NULL) OFFSET 0))
 GROUP BY asset_id, ROLLUP (ports.address)
 """
 
@@ -34,20 +39,19 @@ async def add_scanned_addresses(conn: Connection, step: Record, assets: Sequence
     return [dict(each, addresses=scanned.get(each["asset_id"], each["addresses"])) for each in assets]
 
 
-async def select_nmap_subjects(
-    conn: Connection, workspace_id: UUID, tool_id: str, subjects: _Subjects
-) -> _Subjects:
+async def select_nmap_subjects(conn: Connection, step: Record, subjects: _Subjects) -> _Subjects:
     """Keep the services that nmap has scripts for, or the addresses with open ports, which join the spec.
 
     The subjects of other tools are returned unchanged.
     """
-    if tool_id == "nmapcheck":
+    if step["tool_id"] == "nmapcheck":
         return [
             each for each in subjects if each["spec"]["tls"] or each["spec"]["service"] in SERVICE_SCRIPTS
         ]
-    if tool_id != "nmapprobe":
+    if step["tool_id"] != "nmapprobe":
         return subjects
-    rows = await conn.fetch(_OPEN_PORTS, workspace_id, [each["asset_id"] for each in subjects])
+    asset_ids, is_intrusive = [each["asset_id"] for each in subjects], bool(step["config"].get("intrusive"))
+    rows = await conn.fetch(_OPEN_PORTS, step["workspace_id"], asset_ids, is_intrusive, LISTEN_ONLY_PORTS)
     open_ports = {(row["asset_id"], row["address"]): format_ports(row["ports"]) for row in rows}
     return [
         dict(each, spec={**each["spec"], "open_ports": ports})

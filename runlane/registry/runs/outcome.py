@@ -45,6 +45,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
     JobReason.NO_APPLICATION: "No application was found. If it is under a path, scan that URL",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
+    JobReason.WITHHELD: "Requests that might change the target were left out. --intrusive sends them",
     JobReason.INCOMPLETE: "The result is incomplete",
     JobReason.PARTLY_FAILED: "A port, page or check failed with an unexpected error",
     OUT_OF_SCOPE: "Excluded, or outside the allowed networks",

@@ -23,7 +23,7 @@ from sqlalchemy import select, update
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, Forbidden, NotFound
 from runlane.db import commands, query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
@@ -47,7 +47,13 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.registry.runs.lookups import JobSnapshot, LockedRun, is_step, lock_run, lock_step, read_job
 from runlane.registry.runs.service import mark_running
-from runlane.registry.runs.start import RELAY_DELAY_S, StartRun, open_root_steps, write_run
+from runlane.registry.runs.start import (
+    RELAY_DELAY_S,
+    StartRun,
+    check_run_permission,
+    open_root_steps,
+    write_run,
+)
 from runlane.registry.targets.selection import source_from_run
 from runlane.tools.exclusions import Exclusion, ExclusionKind
 
@@ -142,6 +148,7 @@ async def rerun_job(
         NotFound: `job.not_found`.
         Conflict: `job.not_final` if the job has not ended; `job.no_target` if its target or asset is gone;
             `run.imported` if the run was a file import.
+        Forbidden: `run.intrusive`.
         Invalid: As for `start_run`, if a new run is needed.
     """
     job = await read_job(conn, workspace_id, job_id)
@@ -171,6 +178,8 @@ async def rerun_job(
         newest = require_found(await conn.fetchrow(*query.to_sql(generations.limit(1))), "job", job_id)
         if newest["status"] not in JOBS.terminal:
             return RerunResult(run.id, newest["id"], is_new=False)
+        if not merge_only:
+            await check_run_permission(conn, run, audit)
         await commands.nudge_runs(conn, [run.id])
         result = RerunResult(run.id)
         priority = run.priority if step.priority is None else step.priority
@@ -213,7 +222,8 @@ async def rerun_jobs(
     """Apply `rerun_job` to several jobs. The copies from one ended step share one new run.
 
     If that step failed, the run also has the dependent steps, which the failure kept from running.
-    The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target.
+    The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target,
+    and intrusive ones if the actor lacks the permission.
     """
     step = select(run_steps.c.status).filter_by(run_id=jobs.c.run_id, step_id=jobs.c.step_id)
     statement = select(*jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
@@ -225,7 +235,7 @@ async def rerun_jobs(
     new_runs: dict[tuple[UUID, str], UUID] = {}
     for job_id, run_id, step_id, status in await query.fetch_records(conn, statement):
         follow, into = status == StepStatus.FAILED, new_runs.get((run_id, step_id))
-        with suppress(Conflict, NotFound):
+        with suppress(Conflict, Forbidden, NotFound):
             async with conn.transaction():
                 result = await rerun_job(conn, workspace_id, job_id, audit, follow=follow, into=into)
             results.append(result)
@@ -407,6 +417,7 @@ async def _copy_run(
         host=run.host,
         port=run.port,
         rescan_of=run.rescan_of,
+        may_intrude=audit.may_intrude,
     )
     run_id = await write_run(conn, start, merge_only=merge_only)
     await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import IMPORT_KIND
 from runlane.db import locks, query
@@ -178,13 +179,14 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
     return replace(run, definition=definition, name=name, port=port, rescan_of=finding_id)
 
 
-async def start_once(conn: Connection, run: StartRun, created_by: str) -> tuple[UUID, RunStatus]:
+async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tuple[UUID, RunStatus]:
     """Start a planned rescan or retest unless one is unfinished. Raises the errors of `start_run`."""
     await locks.lock(conn, f"rescan/{run.rescan_of}")
     latest = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, run.workspace_id, run.rescan_of)
     if latest and latest.closed_at is None:
         return latest.run_id, latest.status
-    started = await start_run(conn, replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=created_by))
+    run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, may_intrude=audit.may_intrude)
+    started = await start_run(conn, run)
     return started.run_id, RunStatus.ACCEPTED
 
 

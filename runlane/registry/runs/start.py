@@ -22,13 +22,14 @@ from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, tools, workspaces
 from runlane.registry.definitions.model import BUILTIN, Definition
+from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.profiles import require_secrets, with_profiles
-from runlane.registry.definitions.service import configure_definition
+from runlane.registry.definitions.service import configure_definition, read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import Priority, RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.rate_limits import check_rates_sufficient
-from runlane.registry.runs.lookups import lock_run
+from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.registry.targets.selection import (
     TargetSelection,
     TargetSource,
@@ -75,6 +76,7 @@ class RunRequest:
     exclude: Sequence[str] = ()
     rate_per_s: int | None = None
     exact: bool = False
+    may_intrude: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +110,8 @@ class StartRun:
     port: int | None = None
     rescan_of: UUID | None = None
     """The asset or finding that the run checks again."""
+    may_intrude: bool = False
+    """Whether someone with the permission `runs:intrusive` asked for the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +177,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         exclusions=[infer_exclusion(text) for text in request.exclude],
         rate_per_s=request.rate_per_s,
         is_exact=request.exact,
+        may_intrude=request.may_intrude,
     )
 
 
@@ -190,7 +195,9 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 
     Raises:
         Invalid: `run.no_target` if there is no target to scan; `run.too_large`; `config_profile.unknown`;
-            `secret.unknown`; `tool.disabled`; `rate.too_low` if a rate limit would make jobs time out.
+            `secret.unknown`; `tool.disabled`; `rate.too_low` if a rate limit would make jobs time out;
+            `run.not_intrusive` if a step needs the option `intrusive`.
+        Forbidden: `run.intrusive`.
         NotFound: `target.not_found`.
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
     """
@@ -206,12 +213,14 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     If a step names a config profile, those options are copied into the run.
 
     Set `merge_only` for a run that scans nothing and only merges stored results. This skips the copying of
-    profiles, and the checks of secrets, rate limits and the number of unfinished runs.
+    profiles, and the checks of permission, secrets, rate limits and the number of unfinished runs.
     """
     if not merge_only:
         await _check_noop_enabled(conn, request.definition)
         await check_open_run_limit(conn, request.workspace_id)
         definition = await with_profiles(conn, request.workspace_id, request.definition)
+        check_permission(definition.steps, may_intrude=request.may_intrude)
+        check_opt_in(definition.steps)
         await require_secrets(conn, request.workspace_id, definition)
         request = replace(request, definition=definition)
     statement = insert(job_histories).values(
@@ -268,15 +277,24 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: 
     Raises:
         NotFound: `run.not_found`.
         Conflict: `run.closed` if the run has ended.
+        Forbidden: `run.intrusive`.
     """
     run = await lock_run(conn, workspace_id, run_id)
     run.require_open()
+    await check_run_permission(conn, run, audit)
     await pauses.end_run_pause(conn, workspace_id, run_id, audit)
     command_id = await enqueue_start(conn, workspace_id, run_id)
     subject = names.run_subject(run_id)
     entry = AuditEntry(AuditAction.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)
     await record_audit(conn, audit, entry)
     return run.status
+
+
+async def check_run_permission(conn: Connection, run: LockedRun, audit: AuditContext) -> None:
+    """Raise `run.intrusive` if an existing run is intrusive and the actor lacks the permission for that."""
+    if not audit.may_intrude:
+        definition = await read_definition(conn, run.workspace_id, run.definition)
+        check_permission(definition.steps, may_intrude=False)
 
 
 async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:

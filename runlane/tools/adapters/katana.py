@@ -33,6 +33,7 @@ from runlane.tools.adapters.projectdiscovery import (
     start_urls,
     text_or_none,
 )
+from runlane.tools.harmless import HARMLESS_TARGET_PATTERN
 from runlane.tools.paths import UNSAFE_URL_PATTERN, exclusion_pattern
 from runlane.tools.records import Fields
 
@@ -49,11 +50,14 @@ _SOURCES: Final[Mapping[str, str]] = {
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
     """Build the katana command, with one URL per line on standard input.
 
-    katana follows only links with the same scheme, host and port as one of these URLs.
+    katana follows only links with the same scheme, host and port as one of these URLs, and unless the scan
+    is intrusive, only harmless ones.
     """
     config_args, files = header_files(options, "headers", context)
     # The patterns go in files, because katana splits arguments at commas.
-    scope = (f"(?i)^{re.escape(job_origin(job).removesuffix('/'))}([/?#]|$)" for job in jobs)
+    target = "([/?#]|$)" if options.is_intrusive else HARMLESS_TARGET_PATTERN
+    scope = [f"(?i)^{re.escape(job_origin(job).removesuffix('/'))}{target}" for job in jobs]
+    scope += [f"^{re.escape(url)}$" for job in jobs for url in start_urls(job, options)]
     excluded = (UNSAFE_URL_PATTERN, *map(exclusion_pattern, options.words("exclude_paths")))
     files |= {"scope.txt": "\n".join(scope).encode(), "exclude.txt": "\n".join(excluded).encode()}
     argv = (

@@ -24,17 +24,19 @@ from runlane.tools.adapters.adapter import (
 from runlane.tools.adapters.nmap_xml import ElementParser, attribute, read_address, read_port
 from runlane.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
 from runlane.tools.exclusions import parse_denied
+from runlane.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.tools.outcomes import JobReason, add_rejection
-from runlane.tools.portlists import MAX_PORT, PRINTER_PORTS, format_ports
+from runlane.tools.portlists import MAX_PORT, format_ports
 from runlane.tools.records import MalformedRecord
 from runlane.tools.workloads import NMAP_HOST_S, NMAP_RETRIES
 
-_BANNER_ARGUMENTS: Final = (
-    f"banner.timeout=2s,banner.ports='1-{PRINTER_PORTS.start - 1},{PRINTER_PORTS.stop}-{MAX_PORT}'"
+_BANNER_PORTS: Final = format_ports(
+    [port for port in range(1, MAX_PORT + 1) if port not in LISTEN_ONLY_PORTS]
 )
+_BANNER_ARGUMENTS: Final = f"banner.timeout=2s,banner.ports='{_BANNER_PORTS}'"
 """nmap's arguments for reading banners.
 
-They skip printer ports, where the script's TLS probe would be printed.
+They skip the ports of devices such as printers, which would print the script's TLS probe.
 """
 
 

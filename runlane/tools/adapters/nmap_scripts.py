@@ -1,7 +1,7 @@
 """Adapter that runs the nmap scripts for one open port's protocol.
 
 The scripts are listed by name, because nmap's categories include some that write files, send mail or contact
-third parties. Those listed here only read.
+third parties. Those listed here only read, and a default scan runs those that keep to the protocol.
 """
 
 from collections.abc import Sequence
@@ -45,6 +45,12 @@ SERVICE_SCRIPTS: Final = {
 }
 TLS_SCRIPTS: Final = ("ssl-dh-params", "ssl-heartbleed", "ssl-poodle", "sslv2")
 
+_HARMLESS_SCRIPTS: Final = frozenset({
+    "ftp-anon", "http-git", "memcached-info", "mysql-empty-password", "redis-info", "smb-protocols",
+    "smb2-security-mode", "sshv1", "ssl-dh-params", "ssl-poodle", "sslv2", "vnc-info", "x11-access",
+})  # fmt: skip
+"""The others trigger the flaw that they look for, or talk to a backdoor."""
+
 
 def _select_scripts(job: ToolJob, options: ToolOptions) -> list[str]:
     scripts = list(SERVICE_SCRIPTS.get(job.service or "", ()))
@@ -52,7 +58,13 @@ def _select_scripts(job: ToolJob, options: ToolOptions) -> list[str]:
         scripts.clear()
     elif job.service == "http" and options.flag("default_logins", default=False):
         scripts.append("http-default-accounts")
-    return [*scripts, *(TLS_SCRIPTS if job.tls else ())]
+    scripts += TLS_SCRIPTS if job.tls else ()
+    return [each for each in scripts if each not in _list_withheld(job, options)]
+
+
+def _list_withheld(job: ToolJob, options: ToolOptions) -> list[str]:
+    scripts = (*SERVICE_SCRIPTS.get(job.service or "", ()), *(TLS_SCRIPTS if job.tls else ()))
+    return [] if options.is_intrusive else [each for each in scripts if each not in _HARMLESS_SCRIPTS]
 
 
 def _skip_reason(job: ToolJob, options: ToolOptions) -> str | None:
@@ -72,15 +84,16 @@ def run_scripts(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tu
         *(("-sV", "--version-light") if job.tls and job.service in SERVICE_SCRIPTS and port != 443 else ()),
     )
     return nmap.build_command(require_address(job), str(port), options, *arguments), _ScriptReader(
-        job, scripts
+        job, scripts, _list_withheld(job, options)
     )
 
 
 class _ScriptReader(nmap.NmapXmlReader):
-    def __init__(self, job: ToolJob, scripts: Sequence[str]) -> None:
+    def __init__(self, job: ToolJob, scripts: Sequence[str], withheld: Sequence[str]) -> None:
         super().__init__(require_address(job), str(job.port))
         self._target = ScriptTarget(job.host, job.port, is_tls=bool(job.tls))
         self._scripts = scripts
+        self._withheld = withheld
         self._failed: list[str] = []
         self._is_open = False
 
@@ -101,6 +114,10 @@ class _ScriptReader(nmap.NmapXmlReader):
         if self._failed:
             note = f"These scripts failed: {', '.join(self._failed)}."
             outcome = replace(outcome, complete=False, reason=JobReason.INCOMPLETE, note=note)
+        elif self._withheld and outcome.complete:
+            outcome = replace(
+                outcome, reason=JobReason.WITHHELD, note=f"Not run: {', '.join(self._withheld)}."
+            )
         coverage = {
             "host": self._target.host,
             "port": self._target.port,

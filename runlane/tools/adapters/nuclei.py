@@ -105,9 +105,7 @@ def _job_key(job: ToolJob) -> str:
 
 def _skip_reason(job: ToolJob, options: ToolOptions) -> str | None:
     selection = select_templates([job], options)
-    return (
-        None if selection.has_community or selection.custom else "None of the templates may run on this port."
-    )
+    return None if selection.folders or selection.custom else "None of the templates may run on this port."
 
 
 class NucleiReader:
@@ -116,6 +114,7 @@ class NucleiReader:
     def __init__(self, jobs: Sequence[ToolJob], options: ToolOptions) -> None:
         self._jobs = sorted(jobs, key=require_port)
         self._selection = select_templates(jobs, options)
+        self._is_intrusive = options.is_intrusive
         self._is_in_statistics = False
         self._statuses = Counter[int]()
         self._errors: list[Fields] | None = None
@@ -172,14 +171,13 @@ class NucleiReader:
                 if "connection refused" not in (text_or_none(error, "error") or "")
             }
         )
-        omitted = self._selection.note
-        return ToolOutcome(
-            complete=True,
-            reachable=True,
-            coverage=coverage,
-            note=omitted,
-            reason=JobReason.INCOMPLETE if omitted else None,
-        )
+        outcome = ToolOutcome(complete=True, reachable=True, coverage=coverage)
+        if self._selection.note:
+            return replace(outcome, reason=JobReason.INCOMPLETE, note=self._selection.note)
+        if not self._is_intrusive:
+            note = f"{', '.join(job.products[:5]) or 'The service'} was not tested for exploits."
+            return replace(outcome, reason=JobReason.WITHHELD, note=note)
+        return outcome
 
     def _find_problem(self, job: ToolJob, errors: Sequence[Fields]) -> tuple[JobReason, str] | None:
         outages = sum(self._statuses[status] for status in (502, 503, 504))

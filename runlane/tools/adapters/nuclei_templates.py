@@ -30,7 +30,16 @@ _HARMFUL_TAGS: Final = (
     "token-spray",
     "osint",
 )
-_OPT_IN_TAGS: Final = {"default_logins": ("default-login", "default-logins"), "intrusive": ("intrusive",)}
+_OPT_IN_TAGS: Final = {
+    "default_logins": ("default-login", "default-logins"),
+    "intrusive": ("cve", "instrusive", "intrusive", "kev"),  # Some templates have the misspelt tag.
+}
+_HARMLESS_FOLDERS: Final = (
+    "dns/", "http/exposed-panels/", "http/exposures/", "http/takeovers/", "http/technologies/", "ssl/",
+)  # fmt: skip
+"""The kinds of community template that a scan runs unless it is intrusive."""
+_ONLY_GET: Final = "protocol != 'http' || (body == '' && trim(http_method, '[GET]') == '')"
+"""A condition on a template's requests. `http_method` is a list, which `trim` sees as `[GET POST]`."""
 _SERVICE_TAGS: Final = {
     "domain": "dns",
     "java-rmi": "rmi",
@@ -101,7 +110,7 @@ SELECTION_OPTIONS: Final[Schema] = {
     "exclude_tags": word_list(),
     "exclude_paths": EXCLUDE_PATHS,
     "severity": word_list(*SEVERITIES),
-    **dict.fromkeys(_OPT_IN_TAGS, FLAG),
+    "default_logins": FLAG,
 }
 
 
@@ -109,7 +118,8 @@ SELECTION_OPTIONS: Final[Schema] = {
 class TemplateSelection:
     filters: tuple[str, ...]
     """nuclei's filter arguments, which custom templates are exempt from."""
-    has_community: bool
+    folders: tuple[str, ...]
+    """The folders of community templates, relative to nuclei's template folder."""
     custom: tuple[CustomTemplate, ...]
     coverage: dict[str, object]
     """Tells the server which earlier findings these templates would have found again."""
@@ -122,9 +132,8 @@ class TemplateSelection:
 
     def arguments(self, folder: str) -> tuple[str, ...]:
         if not self.custom:
-            return self.filters
-        # Naming any template turns off the default ones. Relative paths refer to nuclei's template folder.
-        paths = (f"{folder}/custom", *(_COMMUNITY_FOLDERS if self.has_community else ()))
+            return (*self.filters, "-templates", ",".join(self.folders))
+        paths = (f"{folder}/custom", *self.folders)
         return (*self.filters, "-templates", ",".join(paths), "-include-templates", paths[0])
 
 
@@ -142,6 +151,7 @@ def select_templates(jobs: Sequence[ToolJob], options: ToolOptions) -> TemplateS
         excluded.update(() if options.flag(option, default=False) else tags)
     tags_by_job = [_product_tags(job) for job in jobs]
     matching.update(tag for each in tags_by_job for tag in each[:_MAX_TAGS_PER_JOB])
+    matching.update(("kev",) if options.is_intrusive else ())
     community = options.values.get("community") or "matching"
     selected = sorted(options.words("tags") or (() if community == "all" else matching))
     notes = list(omitted.values())
@@ -155,13 +165,17 @@ def select_templates(jobs: Sequence[ToolJob], options: ToolOptions) -> TemplateS
         )
     filters = {"-exclude-type": types, "-exclude-tags": excluded, "-severity": set(options.words("severity"))}
     arguments = [part for flag, words in filters.items() if words for part in (flag, ",".join(sorted(words)))]
+    folders: tuple[str, ...] = _COMMUNITY_FOLDERS
+    if not options.is_intrusive:
+        folders = _HARMLESS_FOLDERS
+        arguments += ("-template-condition", _ONLY_GET)
     custom = tuple(each for each in map(read_template, options.words("templates")) if not each.types & types)
     # Header names are part of the profile: an anonymous scan cannot see what a signed-in one found.
     names = (*sorted(options.headers("headers")), *sorted(each.id for each in custom))
     profile = digest(str(community), *arguments, *names).hex()[:16]
     return TemplateSelection(
         filters=(*arguments, *(("-tags", ",".join(selected)) if selected else ())),
-        has_community=community != "none",
+        folders=() if community == "none" else folders,
         custom=custom,
         coverage={"profile": profile, "tags": selected, "checks": [each.id.lower() for each in custom]},
         note=" ".join(notes) or None,

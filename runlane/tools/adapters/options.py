@@ -141,8 +141,9 @@ COMMON: Final[Schema] = {
     "deny": strict(Annotated[object, AfterValidator(read_denied)]),
     "timeout_s": strict(Annotated[float, Field(gt=0, lt=1e6)]),
     "resolver": strict(Annotated[str, AfterValidator(_resolver_address)]),
+    "intrusive": FLAG,
 }
-"""Options that every tool accepts. The platform sets all of them except `resolver`."""
+"""Options that every tool accepts. The platform sets all of them except `resolver` and `intrusive`."""
 
 
 def schema_errors(
@@ -178,6 +179,11 @@ class ToolOptions:
     """The rate limit in packets or requests per second, if one applies."""
     is_bound: bool = False
     """Whether the worker is bound to an internal network and may contact only `allow`."""
+
+    @property
+    def is_intrusive(self) -> bool:
+        """Whether the tool may send what is not known to be harmless."""
+        return self.flag("intrusive", default=False)
 
     def rate(self, name: str, default: int) -> int:
         """Return the value of the option `name`, a rate per second, capped at the job's rate limit if any."""

@@ -114,6 +114,9 @@ class Manifest(StrictModel):
     image: str = Field(max_length=255, description="The image repository, without a tag or digest.")
     digest: str = Field(pattern=r"^sha256:[0-9a-f]{64}$", description="The image ID or repository digest.")
     network: ConnectorNetwork = Field(strict=False)
+    read_only: bool = Field(
+        default=False, description="Whether the tool cannot change a target. If not, its steps are intrusive."
+    )
     options: DeclaredOptions = Field(default_factory=dict)
     entrypoint: list[_Argument] = Field(
         min_length=1, max_length=16, description="The program's absolute path and its fixed arguments."

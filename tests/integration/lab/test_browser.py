@@ -52,6 +52,15 @@ NOISE = """Noise<canvas width=900 height=700></canvas><script>
 const context = document.querySelector("canvas").getContext("2d"), image = new ImageData(900, 700);
 image.data.forEach((_, i, data) => data[i] = Math.random() * 256);
 context.putImageData(image, 0, 0)</script>"""
+PANEL = """Panel<img src=/act/image><img src=/help><iframe src=/act/frame></iframe>
+<link rel=prefetch href=/act/prefetch><meta http-equiv=refresh content="1;url=/act/refresh">
+<script type=speculationrules>{"prefetch": [{"urls": ["/act/speculation"]}]}</script>
+<script>fetch("/api/status"); fetch("/act/fetch"); fetch("/api/jobs", {method: "POST"});
+navigator.sendBeacon("/api/jobs/1"); new EventSource("/act/events"); open("/act/popup");
+const connect = `new WebSocket("ws://${location.host}/act/socket")`; eval(connect)</script>
+<script>new Worker(URL.createObjectURL(new Blob([connect])))</script>
+<script>new (document.body.appendChild(document.createElement("iframe")).contentWindow.WebSocket)(
+`ws://${location.host}/act/framed-socket`)</script>"""
 ODD_PAGES = {
     "/login": page("Sign in", {"WWW-Authenticate": 'Basic realm="site"'}, 401),
     "/download": Reply(b"data", 200, {"Content-Disposition": "attachment"}),
@@ -93,7 +102,8 @@ def hostile_page(authorities: list[str], udp_port: int) -> Reply:
         <script>fetch("//{authority}/"); new WebSocket("ws://{authority}/")</script>"""
         for authority in authorities
     )
-    return page(f"""Hello {embeds}<img src=/logout><img src=/to-end><img src=/private/a><img src=/allowed>
+    return page(f"""Hello {embeds}<img src=/logout><img src=/news><img src=/private/a.png>
+        <img src=/allowed.png>
         <iframe src=/download></iframe><iframe name=f></iframe><form method=post action=/send target=f></form>
         <script>alert(1); document.forms[0].submit(); fetch("/item", {{method: "DELETE"}});
         const peer = new RTCPeerConnection({{iceServers: [{{urls: "stun:127.0.0.1:{udp_port}"}}]}});
@@ -139,12 +149,14 @@ async def scan(host: ProgramHost, tmp_path_factory: pytest.TempPathFactory) -> A
                 f"Loading<script>setTimeout(() => document.body.innerHTML = '{CONTENT}', 800)</script>"
             ),
             "/noise": page(NOISE),
+            "/panel": page(PANEL),
             "/away": Reply(b"", 302, {"Location": f"http://other.test:{foreign.port}/"}),
             "/www": Reply(b"", 302, {"Location": f"https://www.app.test:{secure.port}/"}),
         }
         urls = {path: f"http://app.test:{site.port}{path}" for path in pages}
         urls |= {"closed": "http://app.test:4/", "printer": "http://app.test:9100/"}
-        pages["/to-end"] = Reply(b"", 302, {"Location": "/signout"})
+        pages["/news"] = Reply(b"", 302, {"Location": "/signout"})
+        pages["/help"] = Reply(b"", 302, {"Location": "/act/redirect"})
         with suppress(OSError):
             ipv6 = await start(serve_http(lambda _: page(CONTENT), host="::1"))
             urls["ipv6"] = f"http://[::1]:{ipv6.port}/"
@@ -202,8 +214,14 @@ def test_page_cannot_leave_the_scope(scan: Scan) -> None:
 
 
 def test_page_cannot_request_excluded_paths_or_submit_forms(scan: Scan) -> None:
-    assert {"/allowed", "/to-end"} <= set(scan.site.targets)
-    assert not {"/logout", "/signout", "/private/a", "/send", "/item"} & set(scan.site.targets)
+    assert {"/allowed.png", "/news"} <= set(scan.site.targets)
+    assert not {"/logout", "/signout", "/private/a.png", "/send", "/item"} & set(scan.site.targets)
+
+
+def test_page_can_request_only_harmless_urls(scan: Scan) -> None:
+    assert {"/panel", "/help", "/api/status"} <= set(scan.site.targets)
+    assert [target for target in scan.site.targets if target.startswith(("/act/", "/api/jobs"))] == []
+    assert scan.image("/panel").width == 1280
 
 
 def test_browser_makes_no_background_connections(scan: Scan) -> None:
@@ -236,7 +254,8 @@ async def test_error_of_the_host_fails_the_attempt(
         browser = screenshot.SharedBrowser()
         stack.push_async_callback(browser.close)
         target = {"host": "127.0.0.1", "url": f"http://127.0.0.1:{site.port}{path}"}
-        line = orjson.loads(orjson.dumps({"target": target, "options": {"allow": LOOPBACK, "page_s": 60}}))
+        options = {"allow": LOOPBACK, "page_s": 60, "intrusive": True}
+        line = orjson.loads(orjson.dumps({"target": target, "options": options}))
 
         with pytest.raises((BrowserError, ConnectionError), match="ERR_TOO_MANY_REDIRECTS"):
             await browser.run_job(parse_job("a", line, 180), AsyncMock())

@@ -1,5 +1,6 @@
 """Optional steps, whose missing or failing tools never block a run."""
 
+from dataclasses import replace
 from uuid import UUID
 
 import pytest
@@ -15,6 +16,7 @@ from runlane.reports.model import Report, build_report
 from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane.tools import Category
+from runlane.tools.portlists import parse_ports
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
@@ -113,11 +115,11 @@ async def test_failing_tool_is_tried_twice_and_only_warned_about(
     assert any(text.startswith("nmap failed") for text in (await read_report(pool, run)).warnings)
 
 
-@pytest.mark.parametrize("config", [{}, {"templates": [OWN_TEMPLATE]}])
+@pytest.mark.parametrize("config", [{}, {"templates": [OWN_TEMPLATE], "intrusive": True}])
 async def test_own_nuclei_templates_never_run_on_shared_workers(
     merge_harness: MergeHarness, config: dict[str, object]
 ) -> None:
-    port = {"port": 22, "protocol": "tcp", "address": "127.7.0.3"}
+    port = {"port": 22, "protocol": "tcp", "address": "127.7.0.3", "service": "ssh"}
     await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, port))
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "nuclei", "config": config}}})
 
@@ -125,7 +127,42 @@ async def test_own_nuclei_templates_never_run_on_shared_workers(
         await conn.execute("UPDATE assets SET addresses = '{}'")  # A private address has the same effect.
         await conn.execute("UPDATE asset_services SET first_seen = now(), last_seen = now()")
         await start_run(
-            conn, StartRun(merge_harness.workspace_id, definition, [merge_harness.target_id], "test")
+            conn,
+            StartRun(
+                merge_harness.workspace_id, definition, [merge_harness.target_id], "test", may_intrude=True
+            ),
         )
 
     assert await merge_harness.pool.fetchval("SELECT workspace_workers_only FROM jobs") is bool(config)
+
+
+@pytest.mark.parametrize(
+    ("tool", "intrusive", "expected"),
+    [
+        ("netcheck", False, "222,8001,8002"),
+        ("nuclei", False, "222,8001"),
+        ("nmapprobe", False, "222,8001"),
+        ("nuclei", True, "222,502,515,8001,8002"),
+        ("nmapprobe", True, "222,502,515,8001,8002"),
+    ],
+)
+async def test_unknown_and_fragile_services_are_left_to_intrusive_scans(
+    merge_harness: MergeHarness, tool: str, intrusive: bool, expected: str
+) -> None:
+    services = {222: "ssh", 502: "modbus", 515: None, 8001: "http", 8002: None}
+    records = [
+        {"port": port, "protocol": "tcp", "address": "127.7.0.3", "service": service}
+        | {"banner": "SSH-2.0-Test" if service == "ssh" else None}
+        for port, service in services.items()
+    ]
+    await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, *records))
+    step = {"run": tool, "config": {"intrusive": intrusive}}
+    definition = parse_definition({"name": "test", "jobs": {"only": step}})
+
+    async with merge_harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("UPDATE asset_services SET first_seen = now(), last_seen = now()")
+        run = StartRun(merge_harness.workspace_id, definition, [merge_harness.target_id], "test")
+        await start_run(conn, replace(run, may_intrude=intrusive))
+
+    ports = "SELECT string_agg(coalesce(spec ->> 'port', spec ->> 'open_ports'), ',') FROM jobs"
+    assert parse_ports(await merge_harness.pool.fetchval(ports)) == parse_ports(expected)

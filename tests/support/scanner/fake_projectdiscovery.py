@@ -71,7 +71,8 @@ def load_templates() -> list[dict[str, Any]]:
     """Filter the installed templates. A template file stands for one that matches the start page."""
     templates = list(load("templates"))
     if paths := flag("-templates"):
-        templates = templates if "http/" in paths.split(",") else []
+        folders = tuple(paths.split(","))
+        templates = [each for each in templates if each.get("folder", "http/exposures/").startswith(folders)]
         files = Path(paths.split(",")[0]).glob("*.yaml")
         templates += [
             {"id": file.stem, "type": "http", "path": "", "tags": [], "in": str(file.parent)}

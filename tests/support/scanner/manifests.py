@@ -32,6 +32,7 @@ MANIFEST: dict[str, object] = {
     "input": "argv",
     "output": "nmap-xml",
     "network": "targets",
+    "read_only": True,
     "options": {
         "ports": {"type": "ports"},
         "timing": {"type": "integer", "low": 1, "high": 5, "default": 4},

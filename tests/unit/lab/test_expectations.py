@@ -62,8 +62,8 @@ def test_small_scenario_has_the_expected_inventory(small: LabManifest) -> None:
         "service mail.lab.test:12525/tcp",
         "service www.lab.test:18080/tcp",
         "url http://www.lab.test:18080/",
-        "url http://www.lab.test:18080/one",
-        "url http://www.lab.test:18080/two",
+        "url http://www.lab.test:18080/page-1",
+        "url http://www.lab.test:18080/page-2",
         "web http://www.lab.test:18080/ 200",
     ]
 

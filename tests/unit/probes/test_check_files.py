@@ -314,7 +314,9 @@ async def test_trial_tells_found_passed_and_inconclusive_apart(
     (file := tmp_path / "billing.yaml").write_text(yaml.dump(WEB_CHECK))
     async with serve_http(lambda request: reply or billing(request)) as server:
         assert (
-            await asyncio.to_thread(run_trial, str(file), f"127.0.0.1:{server.port}", default_logins=False)
+            await asyncio.to_thread(
+                run_trial, str(file), f"127.0.0.1:{server.port}", default_logins=False, intrusive=False
+            )
             is code
         )
 

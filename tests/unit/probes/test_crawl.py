@@ -53,7 +53,7 @@ async def test_each_url_is_reported_once_at_its_minimum_depth() -> None:
         "/f": "form",
     }
     async with serve_http(site(pages)) as server:
-        found, done = await crawl(server)
+        found, done = await crawl(server, intrusive=True)
 
     assert {path: (record.status, record.depth, record.source) for path, record in found.items()} == {
         "/": (200, 0, "start"),
@@ -114,7 +114,7 @@ async def test_only_same_origin_redirects_are_followed() -> None:
         "/out": Reply(status=302, headers={"Location": "http://169.254.169.254/latest/"}),
     }
     async with serve_http(site(pages)) as server:
-        found, done = await crawl(server)
+        found, done = await crawl(server, intrusive=True)
 
     assert {path: (record.status, record.depth) for path, record in found.items()} == {
         "/": (200, 0),

@@ -23,8 +23,8 @@ def _short_wait_for_greetings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
 
 
-async def identify(port: int) -> tuple[object, ...]:
-    (record,), _ = await run_job(portprobe.run_job, {"host": HOST}, ports=port)
+async def identify(port: int, **options: object) -> tuple[object, ...]:
+    (record,), _ = await run_job(portprobe.run_job, {"host": HOST}, ports=port, **options)
     return record.get("service"), record.get("product"), record["tls"]
 
 
@@ -57,7 +57,7 @@ async def test_valkey(tmp_path: Path, password: str, product: str | None) -> Non
 @pytest.mark.slow
 async def test_name_server(tmp_path: Path) -> None:
     with run_nsd(tmp_path, (HOST, port := free_port()), {"test": ""}):
-        assert await identify(port) == ("domain", "NSD", False)
+        assert await identify(port, intrusive=True) == ("domain", "NSD", False)
 
 
 @pytest.mark.parametrize(

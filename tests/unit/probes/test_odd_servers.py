@@ -281,7 +281,9 @@ async def test_excluded_links_are_reported_but_never_requested(tmp_path: Path) -
     }
     excluded = {"/logout", "/private/a/", "/item", "/reboot.cgi"}
     with serve(tmp_path, "location = /go { return 302 /logout; }", files) as (site, nginx):
-        _, (urls, crawl), _ = [await site.scan(probe, exclude_paths=["/private"]) for probe in PROBES]
+        _, (urls, crawl), _ = [
+            await site.scan(probe, exclude_paths=["/private"], intrusive=True) for probe in PROBES
+        ]
         requested = {line.split()[2] for line in nginx.requests()}
 
     assert "/go" in requested

@@ -119,7 +119,7 @@ async def test_nuclei_is_conclusive_only_if_the_service_answers_normally(scanner
     assert without_templates.outcome is Outcome.TOOL_FAILED
     assert "nuclei -update-templates" in str(without_templates.error)
     assert [(result.complete, result.reason) for result in results] == [
-        (True, None),
+        (True, JobReason.WITHHELD),
         (False, JobReason.RATE_LIMITED),
         (False, JobReason.SERVER_ERROR),
         (False, JobReason.UNREACHABLE),
@@ -147,12 +147,36 @@ async def test_nuclei_scans_every_port_in_batches_with_the_templates_of_its_prod
             service(1),
             service(smb.port) | {"url": None, "service": "microsoft-ds"},
             templates=[OWN_TEMPLATE],
+            intrusive=True,
         )
 
     assert [values(each, "check") for each in results] == [["for-tomcat", "own"], [], [], ["for-smb"]]
     assert [each.reason for each in results] == [None, None, JobReason.UNREACHABLE, None]
     assert len({each.argv for each in results}) == 2  # Each process has a folder of its own.
     assert smb.targets == []
+
+
+@pytest.mark.parametrize("intrusive", [False, True])
+async def test_nuclei_runs_exploits_only_in_an_intrusive_scan(scanner: Scanner, intrusive: bool) -> None:
+    kinds = {
+        "panel": ("http/exposed-panels/", ["tomcat"]),
+        "cve": ("http/cves/", ["cve", "tomcat"]),
+        "untagged-exploit": ("http/vulnerabilities/", ["tomcat"]),
+        "upload": ("http/misconfiguration/", ["misconfig"]),
+        "misspelt": ("http/exposures/", ["exposure", "instrusive"]),
+        "unrecognized-product": ("http/cves/", ["cve", "kev", "fortinet"]),
+    }
+    templates = [
+        {"id": name, "type": "http", "path": f"/{name}", "folder": folder, "tags": tags}
+        for name, (folder, tags) in kinds.items()
+    ]
+    install(scanner.folder, templates=templates)
+    async with serve_http(lambda _: Reply()) as server:
+        job = service(server.port) | {"products": ["Apache Tomcat"]}
+        [result] = await scanner.run("nuclei", job, intrusive=intrusive)
+
+    assert {target[1:] for target in server.targets} == (set(kinds) if intrusive else {"panel"})
+    assert result.error == (None if intrusive else "Apache Tomcat was not tested for exploits.")
 
 
 @pytest.mark.parametrize("tool", ["nuclei", "nmapcheck"])
@@ -167,14 +191,20 @@ async def test_program_that_cannot_exclude_paths_sends_no_request_and_says_so(
     assert "ignore 'exclude_paths'" in str(result.error)
 
 
-async def test_katana_skips_logout_links_excluded_paths_and_other_ports(scanner: Scanner) -> None:
+@pytest.mark.parametrize("intrusive", [False, True])
+async def test_katana_skips_logout_links_excluded_paths_and_other_ports(
+    scanner: Scanner, intrusive: bool
+) -> None:
     links = ("/about", "/logout", "/item?action=delete", "/billing/1", "http://app.lab.test:1/")
     body = "".join(f'<a href="{link}">' for link in links) + " Disallow: /hidden"
     async with serve_http(lambda _: page(body)) as web:
-        (result,) = await scanner.run("katana", service(web.port), exclude_paths=["/billing/"])
+        (result,) = await scanner.run(
+            "katana", service(web.port), exclude_paths=["/billing/"], intrusive=intrusive
+        )
 
-    assert set(web.targets) == {"/", "/robots.txt", "/hidden", "/about"}
-    assert (values(result, "source"), result.error) == (["start", "robots", "link"], None)
+    assert set(web.targets) == {"/", "/robots.txt", "/about", *(["/hidden"] if intrusive else [])}
+    assert values(result, "source") == (["start", "robots", "link"] if intrusive else ["start", "link"])
+    assert result.error is None
 
 
 async def test_httpx_reaches_each_service_at_its_own_address(scanner: Scanner) -> None:

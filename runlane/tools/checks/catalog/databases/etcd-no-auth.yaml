@@ -5,7 +5,7 @@ description: >-
   Anyone who reaches the service can read and change every key, including the secrets of a cluster.
 remediation: Require client certificates with --client-cert-auth, or run `etcdctl auth enable`.
 cwe: [CWE-306]
-ports: [2379, 4001]
+ports: [2379]
 tested_with: etcd
 http:
   paths: [/v3/kv/range]

@@ -1,0 +1,57 @@
+"""The permission that intrusive scans need.
+
+It is checked whenever a run is stored or repeated. It is also checked when a definition, config profile or
+schedule is saved, because these later start runs without a caller.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from runlane.core.errors import Forbidden, Invalid
+from runlane.registry.definitions.model import StepDefinition
+from runlane.tools.connectors.manifest import ConnectorNetwork
+from runlane.tools.intrusive import find_intrusive_options
+from runlane.workspaces.api_keys import Scope
+
+_OPT_INS: Final = ("intrusive", "default_logins")
+
+
+def check_permission(steps: Iterable[StepDefinition], *, may_intrude: bool) -> bool:
+    """Return whether any of the steps is intrusive.
+
+    Raises:
+        Forbidden: `run.intrusive` if one is, unless `may_intrude`.
+    """
+    for step in steps:
+        causes = [
+            *_find_causes(step),
+            *(f"the option {name!r}" for name in _OPT_INS if step.config.get(name)),
+        ]
+        if causes and not may_intrude:
+            detail = (
+                f"Step '{step.step_id}' may change its targets through {causes[0]}, so it needs the "
+                f"permission '{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it or to start the scan."
+            )
+            raise Forbidden(detail, code="run.intrusive")
+        if causes:
+            return True
+    return False
+
+
+def check_opt_in(steps: Iterable[StepDefinition]) -> None:
+    """Raise `run.not_intrusive` if a step may change its targets but lacks the option `intrusive`."""
+    for step in steps:
+        if not step.config.get("intrusive") and (causes := _find_causes(step)):
+            detail = (
+                f"Step '{step.step_id}' may change its targets through {causes[0]}. "
+                "To allow that, add --intrusive, or set the step's option 'intrusive'."
+            )
+            raise Invalid(detail, code="run.not_intrusive", fields={f"config.{step.step_id}": detail})
+
+
+def _find_causes(step: StepDefinition) -> list[str]:
+    if step.connector is None:
+        return list(find_intrusive_options(step.tool_id, step.config))
+    manifest = step.connector.manifest
+    is_harmless = manifest.read_only or manifest.network is ConnectorNetwork.NONE
+    return [] if is_harmless else [f"the connector {manifest.slug!r}, which is not declared `read_only`"]
