@@ -9,6 +9,7 @@ import base64
 import re
 import secrets
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -73,6 +74,9 @@ class _Checker:
         self._covered: set[str] = set()
         """The checks that were conclusive at the root or at an earlier finding."""
         self._page_findings: set[tuple[Check, str]] = set()
+        self._crawled = set(client.start_urls)
+        self._deferred: list[str] = []
+        """Earlier findings in pages that may be actions. They are rechecked only if the crawl gets there."""
         self._directories: set[str] = set()
         self._products: dict[tuple[Check, str], None] = {}
         """The top-level directories whose pages mention a check's product, in the order found."""
@@ -93,7 +97,7 @@ class _Checker:
             parent, _, name = start.path.rpartition("/")
             if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
                 await self._check_application(directory)
-        unsettled = await self._recheck_findings()
+        unsettled = await self._recheck_findings(self._job.target.known_findings)
         if self._job.target.known_findings and (change := await self._find_change()):
             self._covered.clear()
             self._problem = change
@@ -102,6 +106,9 @@ class _Checker:
                 for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
                     await self._run_check(check, path)
             await self._check_subdirectories()
+            deferred, self._deferred = self._deferred, []
+            unsettled -= {each.partition(" ")[2] for each in deferred}
+            unsettled |= await self._recheck_findings(deferred)
             self._note(await self._find_change())
         for each in self._witnesses.values():
             self._note(each.find_obstacle(self._job.target.domain))
@@ -169,14 +176,19 @@ class _Checker:
                 return page
         return None
 
-    async def _recheck_findings(self) -> set[str]:
+    async def _recheck_findings(self, findings: Sequence[str]) -> set[str]:
         """Repeat the check of each earlier finding, and return the URLs at which it was inconclusive."""
         checks = {check.id: check for check in self._rules}
         unsettled, uncovered = set(), set()
-        for check_id, _, text in (each.partition(" ") for each in self._job.target.known_findings):
+        for check_id, _, text in (each.partition(" ") for each in findings):
             if check_id not in checks or (url := self._root.join(text)) is None:
                 continue
             is_settled, location = False, replace(self._root, path=url.path, query=url.query)
+            is_allowed = location in self._crawled or self._client.may_follow(location)
+            if checks[check_id] in self._page_rules and not is_allowed:
+                self._deferred.append(f"{check_id} {text}")
+                unsettled.add(text)
+                continue
             with self._job.omissions.isolate(f"{check_id} at {url}"):
                 is_settled = await self._recheck(checks[check_id], location) and await self._confirm(
                     checks[check_id], location, f"{check_id} {text}"
@@ -323,6 +335,7 @@ class _Checker:
     async def _visit(self, link: Link, response: WebResponse | None) -> None:
         """Check a crawled page, and collect the directories and products that it reveals."""
         if response is not None:
+            self._crawled.add(link.url)
             await self._check_page(response)
             if response.is_html and link.url.path.count("/") > 1:
                 top = f"/{link.url.path.split('/')[1]}/"

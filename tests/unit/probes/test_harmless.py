@@ -140,6 +140,18 @@ async def test_link_is_either_followed_or_reported_as_withheld(intrusive: bool) 
     )
 
 
+async def test_earlier_finding_is_rechecked_only_in_a_harmless_page() -> None:
+    pages = {"/": page("<title>Shop</title>"), "/sitemap.xml": Reply(b"<urlset><loc>/sale</loc></urlset>")}
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        origin = f"http://{HOST}:{server.port}"
+        known = [f"stack-trace {origin}/{name}" for name in ("sale", "neustart")]
+        target = {"host": HOST, "port": server.port, "url": f"{origin}/", "known_findings": known}
+        _, result = await run_job(webcheck.run_job, target, only=["stack-trace"])
+
+    assert "/neustart" not in server.targets
+    assert result.coverage["inconclusive"] == [f"{origin}/neustart"]
+
+
 @pytest.mark.slow
 async def test_scan_does_not_operate_supervisor(tmp_path: Path) -> None:
     path = os.pathsep.join([*os.get_exec_path(), str(CACHE / "python/bin")])
