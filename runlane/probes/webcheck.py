@@ -184,6 +184,9 @@ class _Checker:
             if check_id not in checks or (url := self._root.join(text)) is None:
                 continue
             is_settled, location = False, replace(self._root, path=url.path, query=url.query)
+            if checks[check_id] in self._page_rules and (current := await self._find_unmasked(location)):
+                location = current
+                self._crawled.add(current)
             is_allowed = location in self._crawled or self._client.may_follow(location)
             if checks[check_id] in self._page_rules and not is_allowed:
                 self._deferred.append(f"{check_id} {text}")
@@ -204,7 +207,6 @@ class _Checker:
 
     async def _recheck(self, check: Check, url: Url) -> bool:
         if check in self._page_rules:
-            url = await self._find_unmasked(url) or url
             page = await self._get(url, max_body=MAX_SCRIPT_BYTES)
             if page is not None and MASK in str(url) and page.status not in (404, 410):
                 # Without its token, the URL can confirm the finding, but not refute it.

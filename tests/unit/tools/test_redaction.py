@@ -97,7 +97,7 @@ async def test_worker_delivers_no_token_of_a_site() -> None:
     async with serve_http(respond) as server:
         for probe in (webprobe, webcrawl, webcheck):
             target = {"host": "127.0.0.1", "port": server.port, "tls": False}
-            records, _ = await run_job(probe.run_job, target)
+            records, _ = await run_job(probe.run_job, target, intrusive=True)
             url = f"http://a.test/?k={TOKEN}"
             result = AttemptResult(
                 "job", 1, Outcome.COMPLETED, url, coverage={"inconclusive": [url]},
@@ -154,6 +154,19 @@ async def test_masked_url_is_rechecked_with_the_current_token(
     async with serve_http(respond) as server:
         known = [f"token-in-page http://127.0.0.1:{server.port}/app.js?api_key=***"]
         target = {"host": "127.0.0.1", "port": server.port, "tls": False, "known_findings": known}
-        findings, done = await run_job(webcheck.run_job, target, only=["token-in-page"], max_directories=0)
+        findings, done = await run_job(
+            webcheck.run_job, target, only=["token-in-page"], max_directories=0, intrusive=True
+        )
 
     assert (len(findings), "inconclusive" not in done.coverage) == expected
+
+
+async def test_default_scan_rechecks_a_script_whose_version_is_masked() -> None:
+    script = "/app.js?v=3f2a9c1b7d4e8f60"
+    replies = {"/": page(f"<title>Shop</title><script src='{script}'></script>"), script: Reply(b"fixed")}
+    async with serve_http(lambda request: replies.get(request.target, page("", status=404))) as server:
+        known = [f"token-in-page http://127.0.0.1:{server.port}{redact_urls(script)}"]
+        target = {"host": "127.0.0.1", "port": server.port, "tls": False, "known_findings": known}
+        _, done = await run_job(webcheck.run_job, target, only=["token-in-page"])
+
+    assert "inconclusive" not in done.coverage
