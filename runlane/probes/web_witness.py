@@ -101,10 +101,9 @@ class Witness:
             detail = f"{url.origin} answers every path with {self.front.description}."
             return Inconclusive(JobReason.BLOCKED, detail)
         # A site may move to HTTPS or to another of the target's names, which gets its own scan.
-        is_moved = target and target.path == self.missing.response.url.path
-        if target and not (
-            is_moved and (target.host == url.host or is_under(target.host, domain or url.host))
-        ):
+        if target is None or target.host == url.host:
+            return None
+        if target.path != self.missing.response.url.path or not is_under(target.host, domain or url.host):
             return Inconclusive(
                 JobReason.REDIRECTED, f"{url.origin} redirects every path to {target.origin}."
             )

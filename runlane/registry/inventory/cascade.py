@@ -12,7 +12,6 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.events import EVENT_CATALOG
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import MergeTracker, columns
 from runlane.registry.inventory.planner_statistics import of_asset_sql
@@ -106,8 +105,6 @@ async def cascade_closures(
     for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
         run_id = runs[row["workspace_id"], row["asset_id"]]
         change = to_row(row, events.FindingChange)
-        tracker.events.append(
-            events.vulnerability_changed(EVENT_CATALOG.vulnerability.unreachable, change, run_id)
-        )
+        tracker.events.append(events.vulnerability_changed(change, run_id, "open", "unreachable"))
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
         tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))

@@ -277,7 +277,16 @@ def vulnerability_raised(row: Record, run_id: UUID) -> Envelope:
     return _event(EVENT_CATALOG.vulnerability.detected, payload, row["workspace_id"], subject, *ordinal)
 
 
-def vulnerability_changed(leaf: Leaf[VulnerabilityChanged], row: FindingChange, run_id: UUID) -> Envelope:
+def vulnerability_changed(row: FindingChange, run_id: UUID, before: str, after: str) -> Envelope:
+    """Build the event for a scan's change of a finding's status from `before` to `after`."""
+    if after == "resolved":
+        leaf = EVENT_CATALOG.vulnerability.resolved
+    elif after == "unreachable":
+        leaf = EVENT_CATALOG.vulnerability.unreachable
+    elif before == "unreachable":  # It was never announced as fixed, so it does not alert again.
+        leaf = EVENT_CATALOG.vulnerability.reachable
+    else:
+        leaf = EVENT_CATALOG.vulnerability.reopened
     payload = VulnerabilityChanged(
         vulnerability_id=row.id,
         asset_id=row.asset_id,

@@ -11,7 +11,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
-from runlane.events import EVENT_CATALOG, scrub_text
+from runlane.events import scrub_text
 from runlane.registry.inventory import events, history, rechecks
 from runlane.registry.inventory.observations import (
     CheckCoverage,
@@ -184,10 +184,10 @@ async def _upsert(
                     )
                 )
             elif row["is_back"]:
-                # An unreachable finding was never announced as fixed, so it does not alert again.
-                leaves, change = EVENT_CATALOG.vulnerability, to_row(row, events.FindingChange)
-                leaf = leaves.reachable if row["status_before"] == "unreachable" else leaves.reopened
-                tracker.events.append(events.vulnerability_changed(leaf, change, observed.newest.run_id))
+                change, run_id = to_row(row, events.FindingChange), observed.newest.run_id
+                tracker.events.append(
+                    events.vulnerability_changed(change, run_id, row["status_before"], "open")
+                )
             if row["is_raised"] and row["status_before"] not in ("resolved", "closed"):
                 tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
 

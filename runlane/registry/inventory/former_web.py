@@ -12,7 +12,6 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.events import EVENT_CATALOG
 from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
@@ -115,9 +114,7 @@ async def clear_web_details(
     for row in await conn.fetch(_MARK_UNREACHABLE, *keys, MISSES_TO_CLOSE):
         if row["at"] is not None:
             change = to_row(row, events.FindingChange)
-            tracker.events.append(
-                events.vulnerability_changed(EVENT_CATALOG.vulnerability.unreachable, change, row["run_id"])
-            )
+            tracker.events.append(events.vulnerability_changed(change, row["run_id"], "open", "unreachable"))
     if changed := [
         (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
     ]:

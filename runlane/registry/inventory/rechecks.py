@@ -15,7 +15,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.events import EVENT_CATALOG, scrub_text
+from runlane.events import scrub_text
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
@@ -34,11 +34,6 @@ from runlane.registry.inventory.upserts import to_json
 from runlane.tools import TOOLS, Toolset
 
 _MAX_REASON_LENGTH: Final = 1_000
-_EVENTS: Final = {
-    FindingStatus.OPEN: EVENT_CATALOG.vulnerability.reachable,
-    FindingStatus.UNREACHABLE: EVENT_CATALOG.vulnerability.unreachable,
-    FindingStatus.RESOLVED: EVENT_CATALOG.vulnerability.resolved,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +195,9 @@ async def apply_rechecks(
         )
     for row in await conn.fetch(_APPLY, to_json(rows)) if rows else ():
         change = query.to_row(row, events.FindingChange)
-        tracker.events.append(events.vulnerability_changed(_EVENTS[row["status"]], change, row["run_id"]))
+        tracker.events.append(
+            events.vulnerability_changed(change, row["run_id"], row["before"], row["status"])
+        )
 
 
 def _judge(finding: _Finding, job: MergeJob, coverage: CheckCoverage | None) -> _Recheck | None:
