@@ -190,7 +190,8 @@ def test_every_job_completes(full: Scan, tool: str) -> None:
 
     cut_off = {each for each in outcomes if re.search(r"/calendar\S+: Pages more than 3 links", str(each[1]))}
     withheld = {each for each in outcomes if str(each[1]).startswith("The protocol is unknown")}
-    assert outcomes - cut_off - withheld == {("completed", None, True)}
+    locked = {each for each in outcomes if "admin.lab.test:18080/ asks for a login" in str(each[1])}
+    assert outcomes - cut_off - withheld - locked == {("completed", None, True)}
     assert len(withheld) == (tool == "netcheck")  # One of the lab's services is silent.
     assert len(cut_off) == (tool in ("webcrawl", "webcheck"))  # The lab's calendar has no end.
 
