@@ -29,8 +29,9 @@ def identify(function: Callable[..., Any]) -> str:
 def read_project_name(directory: Path) -> str:
     """Return the name in a directory's `pyproject.toml`, or an empty string."""
     try:
-        return str(tomllib.loads((directory / "pyproject.toml").read_text())["project"]["name"])
-    except (OSError, KeyError, TypeError, ValueError):
+        tables = tomllib.loads((directory / "pyproject.toml").read_text(encoding="utf-8"))
+        return str(tables.get("project", {}).get("name") or tables["tool"]["poetry"]["name"])
+    except (OSError, AttributeError, KeyError, TypeError, ValueError):
         return ""
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from runlane_sdk import InvalidInput, task
+from runlane_sdk.identity import read_project_name
 
 SCRIPT = "from runlane_sdk import task\n@task\ndef purge(): ...\nprint(purge.kind.name, purge.kind.function)"
 
@@ -45,6 +46,22 @@ def test_name_is_the_path_under_which_a_worker_imports_the_function(
     output = subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, text=True)
 
     assert output.splitlines()[-1] == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("[tool.poetry]\nname = 'shop'", "shop"),
+        ("[project]\nname = 'shop'\n[tool.poetry]\nname = 'old'", "shop"),
+        ("[tool.ruff]", ""),
+        ("project = 1", ""),
+    ],
+)
+def test_project_name_comes_from_the_standard_table_or_poetrys(
+    tmp_path: Path, text: str, expected: str
+) -> None:
+    (tmp_path / "pyproject.toml").write_text(text)
+    assert read_project_name(tmp_path) == expected
 
 
 def test_name_includes_the_class() -> None:
