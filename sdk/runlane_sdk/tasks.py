@@ -68,6 +68,9 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
     """A function that can run in the background. Calling it directly runs it in this process."""
 
     def __init__(self, function: Callable[P, ReturnT_co], options: KindOptions) -> None:
+        if not hasattr(function, "__qualname__"):
+            detail = f"A {type(function).__name__} object cannot be a task. Call it from a function instead."
+            raise InvalidInput(detail, code="kind.handler")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidInput(
                 f"Task {function.__name__} is a generator function. A task must return, not yield.",

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -138,6 +139,11 @@ def test_unannotated_tuple_result_becomes_a_list() -> None:
     pair: Any = task(name="pair")(lambda: (1, 2))
 
     assert pair.enqueue().result() == [1, 2]
+
+
+def test_callable_without_a_name_is_refused() -> None:
+    with pytest.raises(InvalidInput, match="A partial object cannot be a task"):
+        task(name="rounded")(partial(round, ndigits=2))
 
 
 def test_error_names_the_field() -> None:
