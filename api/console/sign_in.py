@@ -143,7 +143,10 @@ def _derive_secrets(request: Request, seed: str) -> list[str]:
 async def _find_link_member(request: Request, token: str) -> sessions.LinkMember:
     resources = get_resources(request)
     async with resources.system_pool.acquire() as conn:
-        return await sessions.find_link_member(conn, token, resources.pepper)
+        member = await sessions.find_link_member(conn, token, resources.pepper)
+    if member.issuers and resources.settings.oidc_issuer:  # Only the operator may bypass the provider.
+        raise Unauthenticated("Single sign-on has replaced this link.", code="sign_in.invalid")
+    return member
 
 
 async def _use_link(

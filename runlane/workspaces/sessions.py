@@ -110,10 +110,11 @@ class SessionRow:
 
 @dataclass(frozen=True, slots=True)
 class LinkMember(MemberRow):
-    """The member whom a sign-in link is for, with the name of their workspace."""
+    """The member whom a sign-in link is for, with the name of their workspace and the link's issuers."""
 
     workspace: str
     has_second_factor: bool
+    issuers: list[UUID]
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +207,11 @@ async def create_link(
 async def find_link_member(conn: Connection, token: str, pepper: bytes) -> LinkMember:
     """Return a sign-in link's member without waiting for any lock, or raise `sign_in.invalid`."""
     columns = query.columns(
-        members, LinkMember, workspace=workspaces.c.name, has_second_factor=HAS_SECOND_FACTOR
+        members,
+        LinkMember,
+        workspace=workspaces.c.name,
+        has_second_factor=HAS_SECOND_FACTOR,
+        issuers=sign_in_links.c.issuers,
     )
     statement = select(*columns).join_from(sign_in_links, members)
     statement = statement.join(workspaces, workspaces.c.id == members.c.workspace_id)

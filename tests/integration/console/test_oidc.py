@@ -247,6 +247,21 @@ async def test_password_cannot_bypass_the_provider(api: ApiHarness, caller: Call
         ).status_code == 401
 
 
+async def test_invitation_from_before_single_sign_on_leads_to_the_provider(
+    api: ApiHarness, caller: Caller, provider: Provider, settings: Settings, pool: Pool
+) -> None:
+    async with open_api(settings, pool) as earlier:
+        transport = httpx2.ASGITransport(earlier.app)
+        async with httpx2.AsyncClient(transport=transport, headers=caller.http.headers) as http:
+            invited = await http.post(f"{ORIGIN}/v1/members", json={"email": MEMBER, "group": "admins"})
+
+    async with anonymous(api) as visitor:
+        refused = await visitor.submit("/sign-in", {"token": invited.json()["url"]})
+
+    assert (refused.status_code, "replaced this link" in text_of(refused)) == (401, True)
+    assert MEMBER in text_of(await provider.sign_in(api), ".account")
+
+
 async def test_provider_does_not_replace_a_required_second_factor(
     api: ApiHarness, caller: Caller, provider: Provider
 ) -> None:

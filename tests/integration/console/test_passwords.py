@@ -35,6 +35,9 @@ BO = "bo@acme.test"
         *("123456789012", "qwertyuiop12", "administrator", "1qaz2wsx3edc", "correcthorsebatterystaple"),
         *("CorrectHorseBatteryStaple", "P@ssw0rd1234", "ab" * 40, "x7#kQ9!vLm2", f"{PASSWORD} " * 11),
         *("Runlane12345", "Runl4neRunl4ne", "okonkwo@zephyrix.test", "Zephyrix2026!", "quillbrook123"),
+        *("Summer2026!!!", "Winter2026!Winter2026!", "Runlane2026!!", "OkonkwoZephyrix26!"),
+        *("Correct-Horse-Battery-Staple", "may the force be with you", "tó bé ór nót tó bé"),
+        "".join(chr(ord(character) + 0xFEE0) for character in "password1234"),  # Full width
     ],
 )
 async def test_short_leaked_and_contextual_passwords_are_refused(password: str) -> None:
@@ -42,7 +45,9 @@ async def test_short_leaked_and_contextual_passwords_are_refused(password: str) 
         await passwords.hash_new_password(password, password, "okonkwo@zephyrix.test", "Quillbrook")
 
 
-@pytest.mark.parametrize("password", ["831705946217350", "mossyladderquince", "雨の日に青い傘を二本なくした"])
+@pytest.mark.parametrize(
+    "password", ["831705946217350", "mossyladderquince", "雨の日に青い傘を二本なくした", "}#^,!~;%<)_?"]
+)
 async def test_password_needs_no_mix_of_characters(password: str) -> None:
     assert await passwords.hash_new_password(password, password, MEMBER, "ours")
 
