@@ -127,7 +127,7 @@ class WebResponse:
         """The parsed body, which is empty unless the response is HTML."""
         return read_page(self.text) if self.is_html else HtmlPage()
 
-    @property
+    @cached_property
     def redirect(self) -> Url | None:
         location = self.headers.get("location")
         return resolve_link(self.url, location) if location and self.status in _REDIRECTS else None

@@ -39,6 +39,7 @@ from runlane.tools.urls import MASK, Url, parse_url
 DEFAULT_DIRECTORIES: Final = 50
 MAX_DIRECTORIES: Final = 500
 
+_MAX_DIRECTORY_DEPTH: Final = 20
 _MAX_FAILURES: Final = 8
 """Consecutive requests that are unanswered or rate limited before the job gives up."""
 _NO_RESPONSE: Final = 444
@@ -353,11 +354,17 @@ class _Checker:
         for url in urls:
             is_known = (url is link.url and link.is_trusted) or self._client.may_follow(url)
             path = "/"
-            for segment in url.path.split("/")[1:-1]:
+            for depth, segment in enumerate(url.path.split("/")[1:-1]):
                 # No more than `MAX_DIRECTORIES` can be checked, so a full set is reported as an omission.
                 if segment in ("", ".git") or len(self._directories) >= 10 * MAX_DIRECTORIES:
                     break
+                if depth == _MAX_DIRECTORY_DEPTH:
+                    note = f"Directories more than {depth} levels deep were not checked. Scan their URLs."
+                    self._job.omissions.add(note, path)
+                    break
                 path += f"{segment}/"
+                if path in self._directories:
+                    continue
                 if not (is_known or self._client.may_follow(self._locate(path, "/"))):
                     break  # The directory may be an action, as in `/jobs/1/retry/now`.
                 self._directories.add(path)

@@ -231,13 +231,20 @@ class Crawler:
             self.problem = replace(self.problem, reason=JobReason.INCOMPLETE)
         self.is_reachable = True
         self.problem = self.problem or response.inconclusive
-        if response.is_truncated and (response.is_html or response.content_type.endswith("/xml")):
+        if response.is_truncated and response.is_html:
             self.is_exhaustive = False
+        return response
+
+    async def _get_index(self, url: Url) -> WebResponse | None:
+        """Request a robots.txt or a sitemap. It is read as text whatever its content type."""
+        response = await self._get(url)
+        if response is not None and response.status == 200 and response.is_truncated:
+            self._omit("Only a part of the file was read. Pass its other pages in start_urls.", url)
         return response
 
     async def _read_indexes(self) -> list[Link]:
         """Return the links listed in the site's robots.txt, followed by those in its sitemaps."""
-        robots = await self._get(replace(self._start, path="/robots.txt", query=""))
+        robots = await self._get_index(replace(self._start, path="/robots.txt", query=""))
         if not self.is_reachable:
             return []
         links, sitemaps = [], [replace(self._start, path="/sitemap.xml", query="")]
@@ -266,7 +273,7 @@ class Crawler:
                 )
                 break
             seen.add(url)
-            response = await self._get(url)
+            response = await self._get_index(url)
             if response is not None and response.redirect is not None:
                 queue.append(response.redirect)
             elif response is not None and response.status == 200:
@@ -280,7 +287,7 @@ class Crawler:
             return response.text
         body, is_whole = BoundedBody(MAX_BODY_BYTES, "gzip"), False
         with suppress(ValueError):
-            is_whole = body.feed(response.body) and not response.is_truncated
+            is_whole = body.feed(response.body)
         if not is_whole:
             self._omit(
                 "The sitemap is damaged or too large. Pass its other pages in start_urls.", response.url

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -219,6 +220,7 @@ LIMITS: dict[str, tuple[RunJob, Callable[[], Pages]]] = {
     "bytes were read": (webprobe.run_job, lambda: {"/": Reply(b" " * (MAX_BODY_BYTES + 1), headers=JSON)}),
     "all of its links": (webcrawl.run_job, lambda: {"/": page("</b>" * 50_000 + "<a href=x>")}),
     "too large to read": (webcrawl.run_job, lambda: {"/": page(f"<a {'b ' * 50} href=x>")}),
+    "its technologies": (webprobe.run_job, lambda: {"/": page(f"<script {'b ' * 50} src=/_nuxt/a.js>")}),
     "of the host names": (
         webprobe.run_job,
         lambda: {"/": page(" ".join(f"//h{n}.app.test" for n in range(1_001)))},
@@ -241,6 +243,35 @@ async def test_web_limit_is_reported(note: str) -> None:
     assert records
     assert done.reason is JobReason.INCOMPLETE
     assert note in str(done.error)
+
+
+@pytest.mark.parametrize("path", ["/robots.txt", "/sitemap.xml"])
+@pytest.mark.parametrize("content_type", ["text/plain", "application/octet-stream"])
+async def test_truncated_index_is_reported(path: str, content_type: str) -> None:
+    index = Reply(b" " * (MAX_BODY_BYTES + 1), headers={"Content-Type": content_type})
+
+    _, done = await scan_site(webcrawl.run_job, {"/": page("<title>A</title>"), path: index})
+
+    assert (done.reason, done.complete) == (JobReason.INCOMPLETE, False)
+    assert f"{path}: Only a part of the file was read" in str(done.error)
+
+
+async def test_directory_depth_is_limited() -> None:
+    pages = {"/": page(f"<title>A</title><img src=/{'1/' * 1_900}x>")}
+
+    _, done = await scan_site(webcheck.run_job, pages, only=["exposed-git"], max_directories=1)
+
+    assert "more than 20 levels deep" in str(done.error)
+    assert "Only 1 of 20 directories" in str(done.error)
+
+
+async def test_redirect_is_not_resolved_again_for_each_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = Mock(wraps=responses.resolve_link)
+    monkeypatch.setattr(responses, "resolve_link", resolve)
+
+    await scan_site(webcrawl.run_job, {"/": page("<a href=a><a href=b>", {"Location": "/next"}, 302)})
+
+    assert [call.args[1] for call in resolve.call_args_list].count("/next") == 1
 
 
 async def test_max_depth_reaches_deeper_pages() -> None:
