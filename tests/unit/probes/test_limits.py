@@ -49,7 +49,7 @@ async def scan_site(probe: RunJob, pages: Pages, **options: Any) -> tuple[list[A
             "tls": False,
             "domain": "app.test",
         }
-        return await run_job(probe, target, **options)
+        return await run_job(probe, target, intrusive=True, **options)  # Follows links of any name.
 
 
 def paths(records: list[Any]) -> set[str]:
