@@ -204,9 +204,11 @@ async def test_later_steps_use_the_identified_protocol(merge_harness: MergeHarne
         Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, redis | {"port": 2})
     )
     (job,) = await start(merge_harness)
-    await finish(merge_harness, job, redis, WEB | {"port": 3, "service": None}, WEB)
+    # An unidentified port below 1024 gets no data.
+    unidentified = [WEB | {"port": port, "service": None} for port in (3, 3003)]
+    await finish(merge_harness, job, redis, *unidentified, WEB)
 
     for tool in ("webprobe", "httpx"):
-        assert {job["spec"]["port"] for job in await admit(merge_harness, tool)} == {2, 3, 443}
+        assert {job["spec"]["port"] for job in await admit(merge_harness, tool)} == {2, 443, 3003}
     specs = {job["spec"]["port"]: job["spec"] for job in await admit(merge_harness, "netcheck")}
     assert (specs[1]["service"], specs[1]["products"]) == ("redis", ["Redis"])

@@ -74,7 +74,8 @@ def test_command_in_a_deeper_group_is_suggested(typed: str, meant: str, tmp_path
 
 
 def test_not_found_remedies_are_commands() -> None:
-    remedies = {tuple(filter(str.islower, command.split())) for _, command in _RESOURCES.values()}
+    commands = (command.partition(" --")[0] for _, command in _RESOURCES.values())
+    remedies = {tuple(filter(str.islower, command.split())) for command in commands}
 
     assert remedies <= set(command_paths(CLI))
 
