@@ -20,6 +20,7 @@ MAX_ATTRIBUTES: Final = 50
 MAX_VALUE_LENGTH: Final = 4_000
 """The maximum length of an attribute value or title. `html.unescape` fails on longer numeric entities."""
 
+_URL_ATTRIBUTES: Final = ("href", "src", "action")
 _MARKUP: Final = re.compile(r"<[a-zA-Z/!?]")
 _TAG_NAME: Final = re.compile(r"[a-zA-Z][^\s/>]{0,50}")
 _BETWEEN: Final = re.compile(r"[\s/]*")
@@ -117,7 +118,10 @@ def _read_attributes(text: str, position: int, page: HtmlPage) -> tuple[dict[str
         name_end = _skip(_ATTRIBUTE_NAME, text, position)
         name = text[position:name_end][:MAX_VALUE_LENGTH].lower()
         value, position = _read_value(text, name_end)
-        attributes.setdefault(name, decode_entities(value[:MAX_VALUE_LENGTH]))
+        if name in _URL_ATTRIBUTES and len(value) > MAX_VALUE_LENGTH and not value.startswith("data:"):
+            page.is_truncated = True  # A shortened URL would be another one.
+        else:
+            attributes.setdefault(name, decode_entities(value[:MAX_VALUE_LENGTH]))
     page.is_truncated |= not text.startswith(">", _skip(_BETWEEN, text, position))
     return attributes, _after(text, ">", position)
 

@@ -221,6 +221,7 @@ LIMITS: dict[str, tuple[RunJob, Callable[[], Pages]]] = {
     "all of its links": (webcrawl.run_job, lambda: {"/": page("</b>" * 50_000 + "<a href=x>")}),
     "too large to read": (webcrawl.run_job, lambda: {"/": page(f"<a {'b ' * 50} href=x>")}),
     "its technologies": (webprobe.run_job, lambda: {"/": page(f"<script {'b ' * 50} src=/_nuxt/a.js>")}),
+    "page is too large": (webcrawl.run_job, lambda: {"/": page(f"<a href=/{'a' * 4_001}>")}),
     "of the host names": (
         webprobe.run_job,
         lambda: {"/": page(" ".join(f"//h{n}.app.test" for n in range(1_001)))},
