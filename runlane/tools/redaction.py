@@ -30,6 +30,7 @@ _PARAMETER: Final = re.compile(
     r"""(?:(?<=[?&#])|(?<=;)(?P<in_path>))(?P<name>[^\s?&;#=/"'<>]{1,100}+)="""
     r"""(?P<value>(?(in_path)[^\s?&;#"<>]|[^\s&;#"<>])*[^\s?&;#"'<>,])"""
 )
+_BARE_QUERY: Final = re.compile(r"(?<=\?)[\w.~-]++(?![=%\[])", re.ASCII)
 _USER_INFO: Final = re.compile(r"""(?<=//)[^\s/?#"<>]{1,1024}@""")
 _PATH_SESSION: Final = re.compile(r"(?<=/\()(?>[ASF]\([\w-]++\))++(?=\)/)")
 """ASP.NET's session without cookies."""
@@ -40,6 +41,7 @@ _CREDENTIAL_NAME: Final = re.compile(
 _TOKEN: Final = re.compile(r"[\w+/=.~:|-]+", re.ASCII)
 _UUID: Final = re.compile(UUID_PATTERN, re.IGNORECASE)
 
+_QUOTED_VALUE: Final = re.compile(r'="[^";]*+"')
 _COOKIE_START: Final = re.compile(r"(?<!=Mon|=Tue|=Wed|=Thu|=Fri|=Sat|=Sun)(?<!day), |\n")
 _COOKIE_FLAG: Final = re.compile(
     r"(?i)secure|httponly|partitioned|(?:samesite|priority|max-age|domain)=[\w.-]*|path=[\w/.~-]*"
@@ -80,7 +82,9 @@ def redact_urls(text: str, depth: int = 0) -> str:
     """Mask the user information and the credential parameters of all URLs in a text, also relative ones."""
 
     def mask(parameter: re.Match[str]) -> str:
-        name, value = unquote(parameter["name"]), unquote(parameter["value"])
+        name, value = unquote(parameter["name"]), parameter["value"]
+        for _ in range(_MAX_NESTING):  # Each redirect in a chain may encode the value again.
+            value = unquote(value)
         is_secret = (
             _is_credential(name, value, _MIN_RANDOM_IN_PARAMETER)
             or depth == _MAX_NESTING
@@ -88,6 +92,10 @@ def redact_urls(text: str, depth: int = 0) -> str:
         )
         return f"{parameter['name']}={MASK}" if is_secret else parameter[0]
 
+    def mask_bare(query: re.Match[str]) -> str:
+        return MASK if _is_credential("", query[0], _MIN_RANDOM_IN_PARAMETER) else query[0]
+
+    text = _BARE_QUERY.sub(mask_bare, text)
     return _PARAMETER.sub(mask, _USER_INFO.sub(f"{MASK}@", _PATH_SESSION.sub(MASK, text)))
 
 
@@ -103,7 +111,7 @@ def _redact_header(name: str, value: object) -> object:
     if not isinstance(value, str):
         return MASK
     if name.lower() in ("set-cookie", "set-cookie2"):
-        return ", ".join(map(_redact_cookie, _COOKIE_START.split(value)))
+        return ", ".join(map(_redact_cookie, _COOKIE_START.split(_QUOTED_VALUE.sub("=", value))))
     is_location = value.startswith(("/", "http://", "https://")) or name.lower() in ("location", "server")
     if not is_location and _is_credential(name, value, _MIN_RANDOM_IN_HEADER):
         return MASK

@@ -61,6 +61,8 @@ IS_UNSETTLED: Final = "status IN ('open', 'confirmed', 'unreachable')"
 """The SQL condition for a finding that a scan may resolve. Prefix it with the table alias."""
 
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
+_ALERTING_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
+"""An unreachable finding opens again without an alert, so a rise in its severity cannot wait until then."""
 TODAY: Final = cast(func.timezone(query.inline("UTC"), func.statement_timestamp()), Date)
 ASSIGNEE: Final = (
     select(members.c.subject)
@@ -71,7 +73,7 @@ ASSIGNEE: Final = (
     .scalar_subquery()
 )
 _LAST_OPEN_SEVERITY: Final = case(
-    (vulnerabilities.c.status.in_(OPEN_STATUSES), vulnerabilities.c.effective_severity),
+    (vulnerabilities.c.status.in_(_ALERTING_STATUSES), vulnerabilities.c.effective_severity),
     else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
 )
 """A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
@@ -236,6 +238,12 @@ async def _change_status(conn: Connection, statement: str, locked: Sequence[Reco
         for row in rows
         if row["is_announced"]
     ]
+    silent = {row["id"]: row for row in rows if row["is_announced"] and row["status"] == "unreachable"}
+    for before in locked:
+        if (row := silent.get(before["id"])) and _is_raised(before, {"status": row["status"]}):
+            subject, ordinal = names.vulnerability_subject(row["id"]), row["at"].isoformat()
+            about = {"workspace_id": row["workspace_id"], "subject": subject, "ordinal": ordinal}
+            events.append(envelope(leaves.detected, _describe_rise(before, row), **about))
     await outbox.insert(conn, events)
     return [row["id"] for row in rows]
 
@@ -336,10 +344,15 @@ def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
 
 
 def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
-    """Return whether the changes leave a finding open, and more severe than it last was while open."""
+    """Return whether the changes leave a finding open or unreachable, and more severe than it last was."""
     after, rank = dict(row) | dict(changes), list(RecordSeverity).index
     severity = _identify(after)["severity"]
-    return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
+    return after["status"] in _ALERTING_STATUSES and rank(severity) > rank(row["previous_severity"])
+
+
+def _describe_rise(before: Record, after: Record | Mapping[str, object]) -> VulnerabilityDetected:
+    details = {name: before[name] for name in ("url", "previous_severity")}
+    return VulnerabilityDetected(**_identify(after), **details)
 
 
 def _build_events(
@@ -367,8 +380,7 @@ def _build_events(
             yield envelope(leaves.status.updated, moved, **about)
         if _is_raised(row, changes):
             others.pop("severity_override", None)
-            details = {name: row[name] for name in ("url", "previous_severity")}
-            yield envelope(leaves.detected, VulnerabilityDetected(**finding, **details), **about)
+            yield envelope(leaves.detected, _describe_rise(row, dict(row) | changes), **about)
         if others or comment:
             updated = VulnerabilityUpdated(**finding, changes=_describe(others), comment=comment)
             yield envelope(leaves.updated, updated, **about)

@@ -486,7 +486,7 @@ nginx, serving files:
   ]
   run: |
     openssl genrsa -out weak/server.key && cat weak/server.key >>weak/app.js
-    printf 'token = "ghp_%036d"' 1 >>weak/app.js
+    printf 'token = "ghp_%s"' $(openssl rand -hex 18) >>weak/app.js
     echo "ops:$(openssl passwd -apr1 $PASSWORD)" >weak/.htpasswd
     $PYTHON -c "import sqlite3; sqlite3.connect('weak/app.db').execute('CREATE TABLE t (a)')"
     tar czf weak/backup.tar.gz twin

@@ -18,6 +18,7 @@ from tests.support.tcp import serve_tcp
 MISSING = page("Not found", status=404)
 CONFIG, DATABASE = ("exposed-config", "/config.json"), ("database-password-in-page", "/")
 ADMIN, TOKEN = ("admin-page-no-auth", "/"), ("token-in-page", "/")
+CLOUD, KEY_ID = ("cloud-key-in-page", "/"), "AKIA" + "KT7VQ2LM" * 2
 
 
 async def is_reported(check: str, respond: Callable[[Request], Reply]) -> bool:
@@ -43,6 +44,13 @@ async def is_reported(check: str, respond: Callable[[Request], Reply]) -> bool:
         (*DATABASE, "mysql://app:kT9vq2Lm@db.example.com/a redis://:kT9vq2Lm@127.0.0.1:6379", False),
         (*DATABASE, "mongodb://app:secret1@cluster0.corp.test amqp://a:kT9vq2Lm@host:5672", False),
         (*DATABASE, "mysql://a:pass1@localhost/a, mysql://app:kT9vq2Lm@db.corp.test/a", True),
+        (*DATABASE, r'{"db": "postgres:\/\/app:kT9vq2Lm@db.corp.test\/a"}', True),
+        (*DATABASE, "rediss://shop-prod:kT9vq2Lm@db.corp.test", True),
+        (*DATABASE, "postgresql+asyncpg://shop.app:kT9vq2Lm@db.corp.test", True),
+        ("private-key-in-page", "/", r"BEGIN RSA PRIVATE KEY-----\r\n" + "kT9vq2Lm" * 8, True),
+        (*CLOUD, f'<img src="/a?Expires=1&amp;AWSAccessKeyId={KEY_ID}">', False),
+        (*CLOUD, f'<script>connect("AWSAccessKeyId={KEY_ID};")</script>', True),
+        (*TOKEN, f"ghp_{'0' * 36} xoxb-1234567890-1234567890-abcdefghijklmnop", False),
         (*TOKEN, "ghp_YOUR_PERSONAL_ACCESS_TOKEN, xoxb-1234-5678-your-bot-token-here", False),
         (*TOKEN, '<div class="sk-proj-card-header-title-wrapper">', False),
         (*TOKEN, "glpat-" + "kT9vq2Lm" * 3, True),

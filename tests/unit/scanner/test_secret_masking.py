@@ -56,7 +56,7 @@ def test_truncated_secret_is_masked(before: str, secret: str, data: st.DataObjec
 def test_result_is_unchanged_without_secrets(text: str, record: str) -> None:
     result = AttemptResult("job", 1, Outcome.COMPLETED, text, records=(record.encode(),), argv=(text,))
 
-    assume(not set("=@") & set(text + record))  # These could be part of a URL with a token.
+    assume(not set("=@?") & set(text + record))  # These could be part of a URL with a token.
 
     assert SecretMasker().mask_result(result) == result
     assert SecretMasker([]).mask_text(text) == text

@@ -25,6 +25,7 @@ LEAK = Reply(b"glpat-" + b"kT9vq2Lm" * 3)
     "template",
     [
         "http://a.test/app.js?v=2&api_key={}&lang=en",
+        "/download?{}",
         "/cb?x={}#access_token={}",
         "http://a.test/a.js;jsessionid={}?v=1",
         "https://{}@a.test/ and //{}@b.test",
@@ -44,6 +45,8 @@ def test_token_is_masked_and_the_rest_is_kept(template: str) -> None:
     [
         ("/?sid=12&pw=a&api%5Fkey=b&user[password]=c", "/?sid=***&pw=***&api%5Fkey=***&user[password]=***"),
         ("/?next=%2Fa%3Ftoken%3Db", "/?next=***"),
+        ("/?next=%252Fa%253Ftoken%253Db", "/?next=***"),
+        ("/service?wsdl", None),
         ("/?u=0192d3a0-0000-7000-8000-00000000000f", "/?u=***"),
         ("ftp://ana:p@ss@a.test/", "ftp://***@a.test/"),
         ("/(S(lit3py55t21z5v55vlm25s55))/a.aspx", "/(***)/a.aspx"),
@@ -63,6 +66,7 @@ def test_short_and_encoded_credentials_are_masked(text: str, masked: str | None)
             "a=1; Expires=Wed, 21 Oct 2026 07:28:00 GMT; Secure, b=x,y=z; Path=/; SameSite=Lax; c=2, bare",
             "a=***; Expires=Wed, 21 Oct 2026 07:28:00 GMT; Secure, b=***; Path=/; SameSite=Lax, ***",
         ),
+        ("set-cookie", 'a="x, y=1"; Path=/, b=2', "a=***; Path=/, b=***"),
         ("x-csrf-token", "abc", "***"),
         ("mcp-session-id", "7", "***"),
         ("x-custom", TOKEN, "***"),

@@ -10,5 +10,5 @@ tested_with: nginx
 http:
   scope: pages
   match:
-    - '\b(?P<evidence>AKIA)[A-Z0-9]{12}([A-LN-Z0-9][A-Z0-9]{3}|M[A-OQ-Z0-9][A-Z0-9]{2}|MP[A-KM-Z0-9][A-Z0-9])([^\w/%&+]|$)'
-  ignore: 'XXXX|EXAMPLE|YOUR'
+    - '(([?&]|&amp;|\\u0026)AWSAccessKeyId=)?\b(?P<evidence>AKIA)[A-Z0-9]{12}([A-LN-Z0-9][A-Z0-9]{3}|M[A-OQ-Z0-9][A-Z0-9]{2}|MP[A-KM-Z0-9][A-Z0-9])([^\w/%&+]|$)'
+  ignore: 'XXXX|EXAMPLE|YOUR|AWSAccessKeyId='

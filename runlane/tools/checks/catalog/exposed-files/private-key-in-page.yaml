@@ -7,4 +7,4 @@ cwe: [CWE-798]
 tested_with: nginx
 http:
   scope: pages
-  match: ['(?P<evidence>BEGIN [A-Z ]*PRIVATE KEY)-----(\s|\\n)+([A-Za-z0-9+/]{40}|Proc-Type)']
+  match: ['(?P<evidence>BEGIN [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+([A-Za-z0-9+/]{40}|Proc-Type)']

@@ -10,4 +10,4 @@ http:
   match:
     - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-)[\w-]{20,}'
   # Placeholders, and names that consist of words.
-  ignore: '(?i:xxxx|your|example|placeholder|redacted|dummy|sample|replace|[_-]here)|^[a-z]+([_-][a-z]+){3,}$'
+  ignore: '(?i:xxxx|your|example|placeholder|redacted|dummy|sample|replace|[_-]here|0{12}|1234567890)|^[a-z]+([_-][a-z]+){3,}$'
