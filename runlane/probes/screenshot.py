@@ -42,6 +42,10 @@ _PAGE_STATE: Final = """() => ({
     elements: document.getElementsByTagName("*").length,
     characters: document.body?.innerText.trim().length ?? 0,
 })"""
+_REMOVE_SPECULATION_RULES: Final = """new MutationObserver(() => {
+    document.querySelectorAll("script[type*=speculationrules i]").forEach(rules => rules.remove());
+}).observe(document, {childList: true, subtree: true})"""
+"""The request filter does not see the pages that these rules load in advance."""
 _PAGE_ERROR: Final = re.compile(r"net::ERR_\w+|Download is starting|(?:Page|Target) crashed")
 _HOST_ERROR: Final = re.compile(r"ERR_(?:INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|NETWORK_CHANGED)")
 
@@ -195,6 +199,7 @@ async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: U
             # The request filter sees no WebSockets. These get a mock, and the ways around it are removed.
             await context.route_web_socket(re.compile(""), lambda _socket: None)
             await context.add_init_script("delete Worker; delete SharedWorker; delete WebSocketStream")
+            await context.add_init_script(_REMOVE_SPECULATION_RULES)
         visit = _PageVisit(await context.new_page(), proxy)
         remaining_s = deadline - asyncio.get_running_loop().time()
         if remaining_s < job.options.timeout_s / 4:

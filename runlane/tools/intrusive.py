@@ -13,12 +13,14 @@ MAX_HARMLESS_INTENSITY: Final = 2
 
 _OVERRIDE_HEADER: Final = re.compile(r"method|ur[il]\b", re.IGNORECASE)
 """Headers such as `X-HTTP-Method-Override` and `X-Original-URL`, which turn a request into another one."""
+_PLAIN_HEADER: Final = re.compile("accept-language|cookie|from|user-agent|x-bug-bounty", re.IGNORECASE)
+_PLAIN_VALUE: Final = re.compile(r"[\w .,:;/@=+*()-]*")
 
 
 def only_reads(check: Check) -> bool:
     """Return whether a custom check only waits for a greeting or sends plain GETs for harmless URLs."""
     if (rule := check.http) is None:
-        return not check.udp and not any(exchange.send for exchange in check.tcp)
+        return not check.udp and not any(exchange.send for exchange in check.exchanges)
     try:
         urls = [parse_url(f"http://host.invalid{path}") for path in rule.paths]
     except MalformedUrl:
@@ -41,3 +43,13 @@ def find_intrusive_options(tool_id: str, options: Mapping[str, Any]) -> Iterator
             yield f"the query of the start URL with the path {url.path!r:.100}"
     for name in filter(_OVERRIDE_HEADER.search, options.get("headers") or ()):
         yield f"the header {name!r}"
+
+
+def find_unknown_headers(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a phrase for each header that is neither a stored secret nor a plain description of the client.
+
+    Any other header may be a command, as `SOAPAction` is, and any other value may be an exploit.
+    """
+    for name, value in (options.get("headers") or {}).items():
+        if isinstance(value, str) and not (_PLAIN_HEADER.fullmatch(name) and _PLAIN_VALUE.fullmatch(value)):
+            yield f"the header {name!r}"

@@ -11,14 +11,14 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid
+from runlane.core.errors import Conflict, Forbidden, Invalid
 from runlane.core.names import validate_resource_name
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import definition_versions, pending_triggers, workflow_definitions
+from runlane.db.tables import definition_versions, pending_triggers, schedules, workflow_definitions
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.model import (
     BUILTIN,
@@ -29,6 +29,7 @@ from runlane.registry.definitions.model import (
 )
 from runlane.registry.definitions.permission import check_permission
 from runlane.registry.definitions.profiles import with_profiles
+from runlane.workspaces.api_keys import Scope
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
 """Maximum definitions per workspace, which also bounds the runs that one event can trigger."""
@@ -135,6 +136,8 @@ async def save_definition(
     validate_resource_name(name)
     steps = (await with_profiles(conn, workspace_id, definition)).steps
     check_permission(steps, may_intrude=audit.may_intrude)
+    if not audit.may_intrude:
+        await _check_no_intrusive_schedule(conn, workspace_id, name)
     if name in BUILTIN:
         raise Conflict(
             f"The name '{name}' belongs to a built-in scan definition. Choose another name.",
@@ -158,6 +161,21 @@ async def save_definition(
     action = AuditAction.DEFINITION_CREATE if row.version == 1 else AuditAction.DEFINITION
     await record_audit(conn, audit, _audit_entry(action, row, f"{name} {row.version}"))
     return row
+
+
+async def _check_no_intrusive_schedule(conn: Connection, workspace_id: UUID, name: str) -> None:
+    """Raise `run.intrusive` if an intrusive schedule would run the definition with its own permission."""
+    statement = (
+        select(schedules.c.name)
+        .filter_by(workspace_id=workspace_id, is_intrusive=True, deleted_at=None)
+        .where(schedules.c.run.contains({"definition": name}))
+    )
+    if schedule := await conn.fetchval(*query.to_sql(statement.limit(1))):
+        detail = (
+            f"The intrusive schedule '{schedule}' runs '{name}', so saving it needs the permission "
+            f"'{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it, or choose another name."
+        )
+        raise Forbidden(detail, code="run.intrusive")
 
 
 async def delete_definition(

@@ -54,7 +54,6 @@ image.data.forEach((_, i, data) => data[i] = Math.random() * 256);
 context.putImageData(image, 0, 0)</script>"""
 PANEL = """Panel<img src=/act/image><img src=/help><iframe src=/act/frame></iframe>
 <link rel=prefetch href=/act/prefetch><meta http-equiv=refresh content="1;url=/act/refresh">
-<script type=speculationrules>{"prefetch": [{"urls": ["/act/speculation"]}]}</script>
 <script>fetch("/api/status"); fetch("/act/fetch"); fetch("/api/jobs", {method: "POST"});
 navigator.sendBeacon("/api/jobs/1"); new EventSource("/act/events"); open("/act/popup");
 const connect = `new WebSocket("ws://${location.host}/act/socket")`; eval(connect)</script>
@@ -259,6 +258,15 @@ async def test_error_of_the_host_fails_the_attempt(
 
         with pytest.raises((BrowserError, ConnectionError), match="ERR_TOO_MANY_REDIRECTS"):
             await browser.run_job(parse_job("a", line, 180), AsyncMock())
+
+
+async def test_speculation_rules_load_nothing(host: ProgramHost) -> None:
+    """Browsers apply the rules only in a secure context, which a loopback address is."""
+    rules = '{"prefetch": [{"urls": ["/act/1"]}], "prerender": [{"urls": ["/act/2"]}]}'
+    async with serve_http(lambda _: page(f"{CONTENT}<script type=speculationrules>{rules}</script>")) as site:
+        await make_batch(host, {"a": f"http://127.0.0.1:{site.port}/"}).run()
+
+    assert set(site.targets) - {"/favicon.ico"} == {"/"}
 
 
 async def test_cancelled_batch_leaves_no_process(host: ProgramHost) -> None:

@@ -51,6 +51,10 @@ async def test_option_that_may_change_a_target_needs_the_flag_and_the_permission
     await admin.http.post("/v1/connectors", json={"manifest": MANIFEST | {"read_only": False}})
     for tool, config in (
         ("netcheck", FLUSH),
+        (
+            "netcheck",
+            {"checks": [CHECK | {"tcp": [{"expect": "a"}], "control": {"send": "x", "expect": "a"}}]},
+        ),
         ("udpcheck", {"checks": [CHECK | {"udp": {"send": "x", "expect": "OK"}}]}),
         ("webcheck", web_check(method="POST")),
         ("webcheck", web_check(body="x")),
@@ -78,6 +82,34 @@ async def test_analyst_may_add_checks_that_only_read(analyst: Caller, run: dict[
         body = run | {"definition": "domain_discovery", "config": {"*": config}}
 
         assert (await analyst.http.post("/v1/runs", json=body)).status_code == 202
+
+
+async def test_unknown_header_needs_the_permission_but_not_the_flag(
+    admin: Caller, analyst: Caller, run: dict[str, Any]
+) -> None:
+    for headers, status in (
+        ({"SOAPAction": "Reboot"}, 403),
+        ({"X-Envoy-Original-Path": "/drain"}, 403),
+        ({"User-Agent": "() { :;}; /sbin/reboot"}, 403),
+        ({"User-Agent": "Audit/1.0 (security@lab.test)", "Accept-Language": "de, en;q=0.5"}, 202),
+    ):
+        body = run | {"definition": definition("webcrawl", {"headers": headers})}
+
+        assert (await analyst.http.post("/v1/runs", json=body)).status_code == status
+        assert (await admin.http.post("/v1/runs", json=body)).status_code == 202
+
+
+async def test_analyst_cannot_replace_the_definition_of_an_intrusive_schedule(
+    admin: Caller, analyst: Caller, run: dict[str, Any]
+) -> None:
+    await admin.http.put("/v1/definitions", json={"definition": definition()})
+    body = run | {"definition": "scan", "config": {"*": INTRUSIVE}, "name": "nightly", "cron": "0 3 * * *"}
+    schedule = (await admin.http.post("/v1/schedules", json=body)).headers["Location"]
+    exploits = {"definition": definition("nuclei", {"tags": ["rce"]})}
+
+    assert_problem(await analyst.http.put("/v1/definitions", json=exploits), 403, "run.intrusive")
+    await admin.http.delete(schedule)
+    assert (await analyst.http.put("/v1/definitions", json=exploits)).status_code == 200
 
 
 @pytest.mark.parametrize("options", [INTRUSIVE, FLUSH, {"default_logins": True}])
