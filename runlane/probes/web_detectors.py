@@ -22,6 +22,8 @@ _ENV_STATEMENT: Final = re.compile(
     re.ASCII,
 )
 """An assignment, whose value may span lines, or else the rest of a line."""
+_PUBLIC_PREFIXES: Final = ("VITE_", "NEXT_PUBLIC_", "NUXT_PUBLIC_", "REACT_APP_", "VUE_APP_", "EXPO_PUBLIC_")
+"""Bundlers copy these variables into the scripts that every visitor gets."""
 _PEM_BODY: Final = re.compile(r"-----\n[\w+/=\n]*+-----END")
 _LISTING_TITLE: Final = re.compile(
     r"(?:(Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory) |\S+ - )?\[?(/.*?)\]?",
@@ -85,7 +87,7 @@ def find_exposed_env(response: WebResponse) -> str | None:
     """If the response is a `.env` file, return its variables as `NAME=***` lines. Otherwise return None.
 
     The response counts as a `.env` file if at least two thirds of its entries, ignoring comments, are
-    variable assignments.
+    variable assignments, and not all of them are public by design.
     """
     if response.status != 200 or response.text.lstrip().startswith(("<", "{")):
         return None
@@ -96,7 +98,7 @@ def find_exposed_env(response: WebResponse) -> str | None:
     assignments = [match for match in statements if match[1]]
     # The last line of a base64 secret looks like a name without a value.
     names = [match[1] for match in assignments if match[2] or match[3].strip("=\"' ")]
-    if not names or 3 * len(assignments) < 2 * len(statements):
+    if all(name.startswith(_PUBLIC_PREFIXES) for name in names) or 3 * len(assignments) < 2 * len(statements):
         return None
     return "\n".join(f"{name}=***" for name in names)
 

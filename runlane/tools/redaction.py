@@ -30,6 +30,8 @@ _PARAMETER: Final = re.compile(
     r"""(?:(?<=[?&#])|(?<=;)(?P<in_path>))(?P<name>[^\s?&;#=/"'<>]{1,100}+)="""
     r"""(?P<value>(?(in_path)[^\s?&;#"<>]|[^\s&;#"<>])*[^\s?&;#"'<>,])"""
 )
+_LEADING_PAIR: Final = re.compile(r"(?m)(?:^|(?<=-d '))[\w.-]{1,100}+=[^\s']++")
+"""An extracted cookie, or the first field of a request's body."""
 _BARE_QUERY: Final = re.compile(r"(?<=\?)[\w.~-]++(?![=%\[])", re.ASCII)
 _USER_INFO: Final = re.compile(r"""(?<=//)[^\s/?#"<>]{1,1024}@""")
 _PATH_SESSION: Final = re.compile(r"(?<=/\()(?>[ASF]\([\w-]++\))++(?=\)/)")
@@ -66,6 +68,9 @@ def redact_value(value: object, field: str = "") -> object:
     match value:
         case _ if field in _VERBATIM_FIELDS:
             return value
+        case str() if field in ("evidence", "reproduction"):
+            pairs = _LEADING_PAIR.sub(lambda pair: redact_urls(f"?{pair[0]}")[1:], redact_urls(value))
+            return mask_embedded(pairs)
         case str():
             return mask_embedded(redact_urls(value)) if field in _QUOTING_FIELDS else redact_urls(value)
         case list():

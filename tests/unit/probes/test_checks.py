@@ -214,6 +214,10 @@ class TestExposedFiles:
         assert find_exposed_env(response("<pre>\nA=B\nC=D\nE=F")) is None
         assert find_exposed_env(response("A=B", html=False, status=404)) is None
 
+    def test_env_with_only_public_variables_is_no_leak(self) -> None:
+        assert find_exposed_env(response("VITE_API=/api\nNEXT_PUBLIC_NAME=Shop", html=False)) is None
+        assert find_exposed_env(response("VITE_API=/api\nDB=x", html=False)) == "VITE_API=***\nDB=***"
+
     @pytest.mark.parametrize(
         "body",
         [

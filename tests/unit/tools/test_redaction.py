@@ -83,6 +83,12 @@ def test_headers_keep_no_credential(name: str, value: str, stored: str | None) -
     assert redact_value({name: value}, "headers") == {name: stored or value}
 
 
+@pytest.mark.parametrize("template", ["version=1.2\nvisitor={}; Path=/", "curl -d 'x={}&y=1' http://a.test/"])
+@pytest.mark.parametrize("field", ["evidence", "reproduction"])
+def test_token_in_an_extracted_cookie_or_request_body_is_masked(template: str, field: str) -> None:
+    assert redact_value(template.format(TOKEN), field) == template.format("***")
+
+
 def test_dns_records_and_references_are_kept() -> None:
     record = orjson.dumps({"records": {"TXT": [f"v=DKIM1;p={TOKEN}"]}, "references": [f"/watch?v={TOKEN}"]})
 
