@@ -3,19 +3,22 @@
 They detect a CNAME that points to a nonexistent name, and a DNS zone that anyone may transfer (AXFR).
 """
 
+import asyncio
 import secrets
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 from typing import Final
 
+import dns.message
 from publicsuffixlist import PublicSuffixList
 
 from runlane.probes.dnsprobe import request_transfers
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.probes.network_checks import CheckResults, emit_findings
-from runlane.probes.resolver import DnsLookupError, Resolver
+from runlane.probes.resolver import QUERY_TIMEOUT_S, DnsLookupError, Resolver, ZoneTransfer
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.addresses import parse_address
@@ -47,6 +50,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     checks = job.options.checks("dnscheck")
     results: CheckResults = {}
     ruled_out: list[str] = []
+    servers: dict[str, str] = {}
 
     async def check_alias() -> None:
         chain = await _find_dangling_alias(resolver, host)
@@ -62,7 +66,12 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         if not any(check.id == "open-zone-transfer" for check in checks):
             return
         if await resolver.records(host, "NS"):
-            results["open-zone-transfer"] = await _find_open_transfer(egress, resolver, host)
+            transfers = await request_transfers(egress, resolver, host)
+            results["open-zone-transfer"] = evidence = _find_open_transfer(transfers, host)
+            # A server that is down refuses too, so those that allowed a transfer must still answer.
+            for server, copy in transfers.items():
+                if copy.has_records or (not evidence and await _answers_over_tcp(egress, copy)):
+                    servers[f"the name server {server}"] = "answering over TCP"
         else:
             ruled_out.append("open-zone-transfer")
 
@@ -75,7 +84,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     coverage = await emit_findings(checks, results, {"host": host}, emit)
     coverage["ruled_out"] = ruled_out
     if results:
-        coverage["witness"] = await _describe_view(resolver, host)
+        coverage["witness"] = await _describe_view(resolver, host) | servers
     return ProbeResult(reachable=bool(results or ruled_out), coverage=coverage)
 
 
@@ -119,8 +128,18 @@ def _public_suffixes() -> PublicSuffixList:
     return PublicSuffixList(only_icann=True)
 
 
-async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> str | None:
-    transfers = await request_transfers(egress, resolver, zone)
+async def _answers_over_tcp(egress: Egress, copy: ZoneTransfer) -> bool:
+    if copy.server is None:
+        return False
+    query, loop = dns.message.make_query(copy.zone, "SOA"), asyncio.get_running_loop()
+    with suppress(OSError), await egress.connect(*copy.server) as sock:
+        async with asyncio.timeout(QUERY_TIMEOUT_S):
+            await loop.sock_sendall(sock, query.to_wire(prepend_length=True))
+            return bool(await loop.sock_recv(sock, 1))
+    return False
+
+
+def _find_open_transfer(transfers: Mapping[str, ZoneTransfer], zone: str) -> str | None:
     if accepting := [server for server, copy in transfers.items() if copy.has_records]:
         return f"AXFR of {zone} is accepted by {', '.join(accepting)}."
     if not transfers:

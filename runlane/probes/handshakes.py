@@ -100,10 +100,11 @@ async def offer_version(
         The version that the server chose and its certificate, or None if the server declined.
 
     Raises:
+        ConnectionError: The server disconnected without a response, which may be its way to decline.
         OSError: The server neither accepted nor declined in time.
     """
     received = b""
-    with suppress(ConnectionError):  # Some servers decline by disconnecting.
+    try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await asyncio.get_running_loop().sock_sendall(sock, _build_hello(host, version, suites))
             has_ended = False
@@ -113,6 +114,9 @@ async def offer_version(
                 # A server can still decline after its hello, for lack of a permitted signature algorithm.
                 if _SERVER_HELLO_DONE in messages:
                     return _read_session(messages)
+    except ConnectionError:
+        if not received:
+            raise
     return None
 
 

@@ -5,8 +5,8 @@ import re
 import socket
 import ssl
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
@@ -294,13 +294,24 @@ class _ServiceChecker:
                 self.results[check_id] = evidence if is_accepted else None
 
     async def _offer(self, version: int, suites: Sequence[int] = LEGACY_SUITES) -> TlsSession | None:
+        async with self._connect_for_tls() as sock:
+            with suppress(ConnectionError):
+                return await offer_version(sock, self._host, version, suites)
+        # Some servers decline by disconnecting, but so does a connection limit.
+        async with self._connect_for_tls() as sock:
+            if not (await TlsClient(sock, self._host).handshake()).is_tls:
+                raise ConnectionError("The service stopped answering TLS handshakes.")
+        return None
+
+    @asynccontextmanager
+    async def _connect_for_tls(self) -> AsyncIterator[socket.socket]:
         with await self._egress.connect(*self._endpoint) as sock:
             if self._starttls and not await self._upgrade(sock):
                 raise ConnectionError(
                     "The TLS versions could not be checked, because the service accepted STARTTLS "
                     "on the first connection but refused it on a later one."
                 )
-            return await offer_version(sock, self._host, version, suites)
+            yield sock
 
 
 def _could_apply(check: Check, banner: str | None) -> bool:

@@ -57,6 +57,19 @@ class Page:
         )
 
     @property
+    def is_dead_end(self) -> bool:
+        """Whether this is an HTML page with no link, script or frame of its own site, as a notice is."""
+        page = self.response
+        references = (
+            tag.attributes.get("href" if tag.name == "a" else "src")
+            for tag in page.page.tags
+            if tag.name in ("a", "script", "frame", "iframe")
+        )
+        urls = (page.links.resolve(page.url, each) for each in references if each)
+        is_page = 200 <= page.status < 300 and bool(page.page.tags)
+        return is_page and not any(url and url.origin == page.url.origin for url in urls)
+
+    @property
     def is_interstitial(self) -> bool:
         """Whether the page says that it is a challenge or a maintenance notice."""
         return not self.is_login and _INTERSTITIAL.search(self.response.text[:_SAMPLE_BYTES]) is not None
@@ -90,14 +103,17 @@ class Witness:
         return any(own and own.description == page.description for own in (self.front, self.missing))
 
     def find_obstacle(self, domain: str | None) -> Inconclusive | None:
-        """Return what keeps the scanner from the whole application, if anything."""
-        if not (self.front and self.missing) or self.front.description != self.missing.description:
+        """Return what keeps the scanner from the application's pages, if anything."""
+        if not (self.front and self.missing):
             return None
         url, target = self.front.response.url, self.missing.response.redirect
-        if self.front.is_login:
-            detail = f"{url.origin} asks for a login on every path. Pass credentials in the option 'headers'."
+        is_uniform = self.front.description == self.missing.description
+        if self.missing.is_login and (is_uniform or self.missing.response.status not in (404, 410)):
+            detail = f"{url.origin} asks for a login on any path. Pass credentials in the option 'headers'."
             return Inconclusive(JobReason.LOGIN_REQUIRED, detail)
-        if self.front.is_interstitial:
+        if not is_uniform:
+            return None
+        if self.front.is_interstitial or self.front.is_dead_end:
             detail = f"{url.origin} answers every path with {self.front.description}."
             return Inconclusive(JobReason.BLOCKED, detail)
         # A site may move to HTTPS or to another of the target's names, which gets its own scan.

@@ -249,7 +249,7 @@ class _Checker:
         elif self._shows_fix(check, page):
             self._verified.add(finding)
             return True
-        elif not self._is_ordinary(check, page):
+        elif not await self._is_ordinary(check, url, page):
             problem = f"returned {page.description}, which may be a challenge or a notice"
         elif not needs_login and await self._has_lost_session(url, page):
             problem = "refuses the scan's credentials, which may have expired"
@@ -273,18 +273,25 @@ class _Checker:
             return is_product or bool(is_api)
         return response.status == 401 or (page.is_login and is_product)
 
-    def _is_ordinary(self, check: Check, page: Page) -> bool:
+    async def _is_ordinary(self, check: Check, url: Url, page: Page) -> bool:
         """Return whether a response is one of the application's own, rather than a page put in its place."""
         rule, response = self._rules[check], page.response
         if "Host" in rule.headers or any(each.has_page(page) for each in self._witnesses.values()):
             return True
-        if response.redirect or page.is_interstitial:
+        if response.redirect or page.is_interstitial or find_match(rule, response):
             return False
         # These checks examine a page's content, so the page is expected to stay.
         is_page = check in self._page_rules and not response.url.path.endswith(".js")
         is_content = is_page or rule.detector == "listing" or shows_product(rule, response)
-        is_data = not (response.is_html and response.body.strip())
-        return response.status >= 400 or is_data or is_content or page.is_login
+        if response.status >= 400 or page.is_login:
+            return True
+        if is_content or not response.body.strip():
+            return response.status in (200, 204, 206)
+        if response.is_html:
+            return False
+        # Data is the URL's own only if a similar URL gets another response.
+        control = await request_page(self._client, _choose_control(url, url.path))
+        return control is not None and control.description != page.description
 
     async def _has_lost_session(self, url: Url, page: Page) -> bool:
         """Return whether a refusal may be due to the job's credentials, rather than to a denied path."""

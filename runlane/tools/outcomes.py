@@ -25,7 +25,7 @@ class JobReason(StrEnum):
     UNRESOLVED = "unresolved"  # the name has no address
     RATE_LIMITED = "rate_limited"
     BLOCKED = "blocked"  # a firewall or access rule refuses the scanner
-    LOGIN_REQUIRED = "login_required"  # every path of a site asks for a login
+    LOGIN_REQUIRED = "login_required"  # a site asks for a login even on a random path
     REDIRECTED = "redirected"  # every path of a site leads to another site
     SILENT_PORTS = "silent_ports"  # some ports neither accepted nor refused a connection
     ALL_PORTS_OPEN = "all_ports_open"  # a firewall accepts connections for ports that have no service

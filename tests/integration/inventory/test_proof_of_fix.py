@@ -126,6 +126,28 @@ def zones(records: Mapping[str, str | None], *transferable: str) -> Server:
     return lambda folder, port: run_nsd(folder, (ADDRESS, port), records, transferable)
 
 
+def zone_without_tcp(tcp_server: Server) -> Server:
+    """Forward UDP to a name server that allows transfers, and leave the TCP port to `tcp_server`."""
+
+    @contextmanager
+    def start(folder: Path, port: int) -> Iterator[None]:
+        inner = free_port(ADDRESS)
+        forward = (f"UDP4-RECVFROM:{port},bind={ADDRESS},fork", f"UDP4:{ADDRESS}:{inner}")
+        argv = [require_program("socat"), "-d", "-d", "-T1", *forward]
+        with (
+            zones(OPEN_ZONE, HOST)(folder, inner),
+            tcp_server(folder, port),
+            subprocess.Popen(argv, stderr=subprocess.PIPE) as proxy,
+        ):
+            try:
+                assert any(b"receiving on" in line for line in proxy.stderr or ())
+                yield
+            finally:
+                proxy.kill()
+
+    return start
+
+
 def ssh(folder: Path, port: int) -> AbstractContextManager[object]:
     return run_sshd(folder, (ADDRESS, port))
 
@@ -188,6 +210,10 @@ WEAKNESSES = {
             "403 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 403; }"),
             "404 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 404; }"),
             "challenge for dot files": dot_files("return 200 '<title>One moment</title>';"),
+            "empty challenge": dot_files("return 202 '';"),
+            "notice as text": dot_files("default_type text/plain; return 200 'Slow down';"),
+            "notice as JSON": dot_files("default_type application/json; return 200 '{\"wait\":1}';"),
+            "moved": site("location = /.env { return 302 /account/.env; } default_type text/plain;"),
             "redirect of dot files": dot_files("return 302 https://challenge.test/;"),
             "reset": site("reset_timedout_connection on; return 444;"),
             "redesign": site(
@@ -195,7 +221,11 @@ WEAKNESSES = {
             ),
         },
         resolved=SITE_FIXES
-        | {"emptied": dot_files("return 200 '';"), "sent home": dot_files("return 302 /;")},
+        | {
+            "emptied": dot_files("return 200 '';"),
+            "cleaned": site("location = /.env { default_type text/plain; return 200 '# See the vault'; }"),
+            "sent home": dot_files("return 302 /;"),
+        },
         unreachable=GONE,
     ),
     "single-page application": Weakness(
@@ -297,7 +327,11 @@ WEAKNESSES = {
         "dnscheck",
         "open-zone-transfer",
         zones(OPEN_ZONE, HOST),
-        open={"SERVFAIL": zones({HOST: None})},
+        open={
+            "SERVFAIL": zones({HOST: None}),
+            "closed TCP port": zone_without_tcp(nothing),
+            "proxy without a backend": zone_without_tcp(proxy_without_backend),
+        },
         resolved={"restricted": zones(OPEN_ZONE)},
         unreachable={"NXDOMAIN": zones({"lab.test": ""})},
     ),

@@ -1,6 +1,7 @@
 """TLS detection and service checks against nginx, Valkey and scripted mail servers."""
 
 import asyncio
+import itertools
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from tests.support.scanner.probe_servers import run_job, server_context
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import run_valkey
 from tests.support.servers.nginx import run_nginx
-from tests.support.tcp import serve_tcp
+from tests.support.tcp import forward, serve_tcp
 
 TLS_CHECK_IDS = {check.id for check in builtin_checks().values() if check.detector == "tls"}
 WEAK_CIPHERS = "ssl_ciphers DEFAULT:@SECLEVEL=0;"
@@ -103,6 +104,23 @@ async def test_rejected_handshake_is_inconclusive(sites: Targets) -> None:
     found, done = await check(**sites["rejecting"])
 
     assert (found, done.reason, done.coverage["checks"]) == ({}, JobReason.TLS_REJECTED, [])
+
+
+@pytest.mark.parametrize("is_limited", [True, False])
+async def test_disconnect_declines_a_version_only_if_others_work(sites: Targets, is_limited: bool) -> None:
+    site, connections = sites["all versions"], itertools.count()
+
+    async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_over_limit = next(connections) > 0 and is_limited
+        hello = await reader.read(4_096)
+        if hello[9:11] == b"\x03\x03" and not is_over_limit:
+            reader.feed_data(hello)
+            await forward(reader, writer, site["address"], site["port"])
+
+    async with serve_tcp(proxy) as port:
+        found, done = await check(["tls-obsolete-version"], port=port, tls=True)
+
+    assert (found, done.coverage["checks"]) == ({}, [] if is_limited else ["tls-obsolete-version"])
 
 
 async def test_dropped_handshake_is_inconclusive() -> None:
