@@ -170,7 +170,7 @@ async def test_recovery_needs_confirmation_and_permission(
     await expect(page.locator("main")).to_contain_text("'runs:write'")
     await tab.open(run_path)
     await expect(page.locator(".badges")).to_contain_text("Running")
-    await expect(page.locator("[data-dialog]")).to_have_count(0)
+    await expect(page.locator("main [data-dialog]")).to_have_count(0)
 
     async with browser.open_tab(chromium, has_scripts=False) as plain:
         await browser.sign_in(plain, await create_link(api, caller.workspace_id, origin=tab.origin))

@@ -90,4 +90,4 @@ async def test_cascade_reads_a_linear_number_of_rows(merge_harness: MergeHarness
         )
 
         assert await conn.fetchval(rows_read) - before < 100 * count
-        assert await conn.fetchval("SELECT count(resolved_at) FROM vulnerabilities") == count
+        assert await conn.fetchval("SELECT count(unreachable_at) FROM vulnerabilities") == count
