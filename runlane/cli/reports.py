@@ -58,7 +58,9 @@ def require_writable(path: Path) -> None:
 
 def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
     """Download the report of the findings that match the filters in `scope`."""
-    with client.streamed("/v1/report", {**scope, "format": report_format.value}) as response:
+    query = {**scope, "format": report_format.value}
+    # The server sends nothing until the whole report is built, and a timeout would lose the scan's verdict.
+    with client.streamed("/v1/report", query, idle_timeout_s=600) as response:
         return response.read()
 
 

@@ -98,15 +98,17 @@ class RestClient:
         return self.request("POST", path, json=body, idempotent=idempotent)
 
     @contextmanager
-    def streamed(self, path: str, query: Query | None = None) -> Iterator["httpx2.Response"]:
-        """Stream a response body without an overall time limit.
+    def streamed(
+        self, path: str, query: Query | None = None, *, idle_timeout_s: float | None = None
+    ) -> Iterator["httpx2.Response"]:
+        """Stream a response body without an overall time limit. `idle_timeout_s` limits each silence.
 
         Raises:
             ApiError: The request was rejected or the connection failed.
         """
         import httpx2
 
-        timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
+        timeout = httpx2.Timeout(idle_timeout_s or _STREAM_IDLE_TIMEOUT_S, connect=5.0)
         try:
             with closing(self._send("GET", path, stream=True, params=query, timeout=timeout)) as response:
                 if not response.is_success:
