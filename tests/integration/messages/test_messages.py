@@ -111,7 +111,7 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         ids["finding_id"],
     )
     event = build_event(caller.workspace_id, "vulnerability.detected", ids)
-    data = {**event.data, "severity": "high", "url": None}
+    data = {**event.data, "severity": "high", "previous_severity": None, "url": None}
     async with (
         serve_smtp() as mailbox,
         open_delivery_harness(api.settings, api.pool, caller.workspace_id) as harness,
