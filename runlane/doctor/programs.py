@@ -51,7 +51,7 @@ class _Expectation:
 _OPEN_PORT: Final = _Expectation("the open port", {"port": _PORT}, {"ports": [_PORT]})
 EXPECTATIONS: Final = {
     "httpx": _Expectation("the site and its title", {"url": _URL, "status": 200, "title": "Small lab"}),
-    "katana": _Expectation("a linked page", {"url": f"{_URL}one"}),
+    "katana": _Expectation("a linked page", {"url": f"{_URL}page-1"}),
     "naabu": _OPEN_PORT,
     "nmap": _OPEN_PORT,
     # The website refuses nmap's version probes, which have no Host header.

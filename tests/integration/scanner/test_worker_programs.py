@@ -104,7 +104,7 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
         async with pool.acquire() as conn, conn.transaction():
             started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
-        assert await full_deployment.wait_for_run(started.run_id) == "completed"
+        assert await full_deployment.wait_for_run(started.run_id, wait_s=300) == "completed"
         assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
         rows = await pool.fetch("SELECT check_id, status FROM vulnerabilities WHERE tool_id = 'nuclei'")
         return {row["check_id"]: row["status"] for row in rows}
@@ -126,9 +126,11 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
 
         replies |= {"/fixed": Reply(status=404), "/flaky": b""}
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
-        after = [await scan(definition.with_steps({"nuclei"})) for _ in range(2)]
+        # Without the probes, nothing shows that nuclei saw the same site.
+        alone = await scan(definition.with_steps({"nuclei"}))
+        after = [await scan(definition.with_steps({"ports", "http", "httpx", "nuclei"})) for _ in range(2)]
 
-    assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
+    assert before == alone == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
     assert after == [before, before | {"fixed": "resolved"}]
     (service,) = await pool.fetch(
         "SELECT host(address), product, version, cpe[1], status FROM asset_services"
