@@ -41,7 +41,7 @@ async def ids(api: ApiHarness, caller: Caller) -> dict[str, str]:
 
 
 def build_event(workspace_id: UUID, event_type: str, ids: Mapping[str, str]) -> EventSummary:
-    """Fill every field of an event type's payload, with the ids of existing rows where possible."""
+    """Fill an event type's payload, with the ids of existing rows where possible. A finding is a new one."""
 
     def example(name: str, schema: dict[str, Any]) -> object:
         schema = schema.get("anyOf", [schema])[0]
@@ -52,7 +52,7 @@ def build_event(workspace_id: UUID, event_type: str, ids: Mapping[str, str]) -> 
         return 7 if schema.get("type") == "integer" else schema.get("enum", [f"some-{name}"])[-1]
 
     fields, kind = LEAVES[event_type].payload.model_json_schema()["properties"], event_type.partition(".")[0]
-    data = {name: example(name, schema) for name, schema in fields.items()}
+    data = {name: example(name, schema) for name, schema in fields.items() if name != "previous_severity"}
     return EventSummary(workspace_id, event_type, f"{kind}/{ids.get(f'{kind}_id', uuid4())}", data)
 
 
@@ -111,7 +111,7 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         ids["finding_id"],
     )
     event = build_event(caller.workspace_id, "vulnerability.detected", ids)
-    data = {**event.data, "severity": "high", "previous_severity": None, "url": None}
+    data = {**event.data, "severity": "high", "url": None}
     async with (
         serve_smtp() as mailbox,
         open_delivery_harness(api.settings, api.pool, caller.workspace_id) as harness,
@@ -129,7 +129,7 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         "Evidence: +PONG password=***",
         "Fix: Set requirepass.",
     ]
-    assert foreign.title == "High: some-check_id on a deleted host"
+    assert foreign.title == "Critical: some-check_id on a deleted host"
 
 
 async def test_inbox_digest_names_its_most_severe_event(api: ApiHarness, caller: Caller) -> None:
