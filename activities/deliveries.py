@@ -27,7 +27,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
 from runlane.core.fair_semaphore import FairSemaphore
 from runlane.db.connection import Connection, Pool
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.integrations.deliveries import release_sender
 from runlane.integrations.due_watcher import DueWatcher
 from runlane.integrations.model import MAX_BREAKER_DELAY, DeliveryOutcome, IntegrationKind, classify_status
@@ -38,10 +38,10 @@ from runlane.integrations.sender import (
     claim_deliveries,
     finalize_attempts,
 )
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.http_requests import attempt_timeout
 from runlane.integrations.transports.transport import (
     MAX_EXCERPT,
-    DeliveryRejected,
     Endpoint,
     EndpointGone,
     OutboundMessage,

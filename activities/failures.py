@@ -9,7 +9,7 @@ from temporalio.exceptions import ApplicationError
 
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events import scrub_excerpt
+from runlane.events.redaction.scrub import scrub_excerpt
 
 DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
 MAX_TEXT_CHARS = 4_000

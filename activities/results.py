@@ -36,12 +36,12 @@ from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.jobs.staging import scrub_rejections
-from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome, decide_transition
+from runlane.registry.lifecycle.states import MAX_LOSSES, decide_transition
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.runs.job_counts import JobCount, count_decisions
 from runlane.storage import Storage
 from runlane.tools import Category, ParsedRecords
-from runlane.tools.outcomes import JobReason, sum_rejections
+from runlane.tools.outcomes import JobReason, Outcome, sum_rejections
 from runlane.tools.records import ScreenshotRecord
 
 log = structlog.get_logger(__name__)

@@ -19,7 +19,7 @@ from activities.failures import RUN_FAILED, translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult

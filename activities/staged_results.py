@@ -17,10 +17,9 @@ import orjson
 
 from runlane.registry.inventory.observations import LazyRecords
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
-from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
 from runlane.tools import Category, ParsedRecords, Record, parse_records
-from runlane.tools.outcomes import sum_rejections
+from runlane.tools.outcomes import Outcome, sum_rejections
 from runlane.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024

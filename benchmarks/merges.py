@@ -43,11 +43,11 @@ from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.storage import Storage, object_key
 from runlane.tools import TOOLS, Category
+from runlane.tools.outcomes import Outcome
 
 RECORDS: Final = 50_000
 """The default keeps the run short. The targets are meant for up to 300,000 records."""

@@ -14,9 +14,8 @@ from typing import Final
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
-from runlane.events import scrub_text
 from runlane.events.redaction.event_data import RedactionStage, count_redactions
-from runlane.events.redaction.scrub import scrub_with_paths
+from runlane.events.redaction.scrub import scrub_text, scrub_with_paths
 
 MAX_FRAMES: Final = 40
 """Only this many innermost frames of a traceback are logged."""

@@ -21,11 +21,37 @@ from pydantic import (
 
 from runlane.core.errors import Defect
 from runlane.core.validation import field_errors
-from runlane.registry.lifecycle.states import Outcome
-from runlane.tools.outcomes import JobReason
+from runlane.tools.outcomes import JobReason, Outcome
 
 MAX_BULK_REQUESTS: Final = 16
 """The most claims or result submissions in one bulk request."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchInput:
+    """The input of the Temporal activity that runs a batch of scan jobs.
+
+    It holds only ids. The scan worker fetches the jobs themselves from the API.
+    """
+
+    dispatch_id: str
+    run_id: str
+    step_id: str
+    tool_id: str
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class BatchResult:
+    """A scan worker's report of how a batch of jobs ended.
+
+    The outcomes of the individual jobs are read from the database, not from this report.
+    """
+
+    dispatch_id: str
+    outcome: str = "ended"
+    """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
+    staged: int = 0
 
 
 class ProtocolSkew(StrEnum):

@@ -28,7 +28,7 @@ from api.problems import to_problem
 from api.schemas import RequestModel
 from runlane.bus.audit import AuditAction
 from runlane.core.errors import Forbidden, Invalid, Refused
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
 

@@ -9,9 +9,10 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, ResponseModel, StepName, ToolId
 from runlane.registry.lifecycle.pending_reason import PendingReason
-from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
 from runlane.tools import Category
+from runlane.tools.outcomes import Outcome
 
 
 class PendingCheck(ResponseModel):

@@ -16,7 +16,7 @@ from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from workflows.starters import RunToStart, start_run_workflow
 
 START_TIMEOUT: Final = timedelta(seconds=5)

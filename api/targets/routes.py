@@ -30,6 +30,7 @@ from api.targets.schemas import (
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.events import EVENT_CATALOG
+from runlane.registry.jobs import target_moves
 from runlane.registry.targets import groups, service
 from runlane.registry.targets.service import ImportRequest, TagUpdate
 
@@ -103,7 +104,7 @@ async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTarge
     """
     conn, audit = access.conn, access.audit_context(body.reason)
     return Target.model_validate(
-        await service.move_target(conn, access.workspace_id, target_id, body.network, audit)
+        await target_moves.move_target(conn, access.workspace_id, target_id, body.network, audit)
     )
 
 

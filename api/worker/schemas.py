@@ -13,10 +13,10 @@ from runlane.core.json_values import clean_text, sanitize_json
 from runlane.protocol import MAX_BULK_REQUESTS
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
-from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE, Outcome
+from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE
 from runlane.storage import MAX_OBJECT_BYTES
 from runlane.tools import Category, Toolset
-from runlane.tools.outcomes import JobReason, sum_rejections
+from runlane.tools.outcomes import JobReason, Outcome, sum_rejections
 
 MAX_TAIL_LINE = 2_000
 MAX_TAIL_LINES = 200

@@ -18,7 +18,8 @@ from runlane.bus.retries import FailureHistory
 from runlane.bus.stream import DeadLetterCopy, Fields, LaneReader
 from runlane.core.json_values import clean_text
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, scrub, scrub_text
+from runlane.events import BusEvent
+from runlane.events.redaction.scrub import scrub, scrub_text
 from runlane.events.wire import format_time, to_fields
 
 log = structlog.get_logger(__name__)

@@ -26,7 +26,7 @@ from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
 from runlane.settings import Settings

@@ -14,7 +14,8 @@ from runlane.core.errors import Defect
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import workspaces
-from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope, scrub_text
+from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
+from runlane.events.redaction.scrub import scrub_text
 from runlane.events.sizes import truncate_payload
 
 

@@ -13,8 +13,8 @@ import orjson
 from runlane.core.errors import Defect
 from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection, encode_json
-from runlane.events import EVENT_POLICY, BusEvent, Severity, scrub_data
-from runlane.events.redaction.event_data import RedactionStage
+from runlane.events import EVENT_POLICY, BusEvent, Severity
+from runlane.events.redaction.event_data import RedactionStage, scrub_data
 
 MAX_ARCHIVE_EVENTS: Final = 10_000
 """Maximum number of events in one archive."""

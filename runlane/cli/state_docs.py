@@ -11,9 +11,9 @@ from runlane.registry.lifecycle.states import (
     MAX_LOSSES,
     RUNS,
     STEPS,
-    Outcome,
     decide_transition,
 )
+from runlane.tools.outcomes import Outcome
 from runlane.work.states import WORK_ITEMS
 
 StatusT = TypeVar("StatusT", bound=StrEnum)

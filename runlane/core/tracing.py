@@ -7,21 +7,35 @@ messages, which may be sensitive.
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Protocol
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
     from temporalio.contrib.opentelemetry import TracingInterceptor
 
-    from runlane.telemetry.otlp import OtlpTracer
-
 Attributes = Mapping[str, str | int]
 SpanKind = Literal["server", "client"]
 
-_tracer: "OtlpTracer | None" = None
+
+class Tracer(Protocol):
+    """The backend of this module's functions. `runlane.telemetry.otlp` implements it."""
+
+    interceptor: "TracingInterceptor"
+
+    def current_traceparent(self) -> str | None: ...
+    def resume(self, traceparent: str | None) -> AbstractContextManager[None]: ...
+    def start_span(
+        self, name: str, kind: SpanKind, attributes: Attributes
+    ) -> "AbstractContextManager[Span]": ...
+    def record_span(
+        self, name: str, started_at: datetime, ended_at: datetime | None, attributes: Attributes
+    ) -> None: ...
 
 
-def use_tracer(tracer: "OtlpTracer | None") -> None:
+_tracer: Tracer | None = None
+
+
+def use_tracer(tracer: Tracer | None) -> None:
     """Enable tracing in this process, or disable it with None."""
     global _tracer  # noqa: PLW0603  # One per process, like the logging configuration.
     _tracer = tracer

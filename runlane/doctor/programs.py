@@ -12,7 +12,6 @@ import orjson
 
 from runlane.lab.server import Lab
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
@@ -21,7 +20,7 @@ from runlane.scanner.tool_runners import create_program_batch
 from runlane.tools import TOOLS, parse_records
 from runlane.tools.adapters import ADAPTERS, required_programs, subfinder
 from runlane.tools.adapters.adapter import PerJob
-from runlane.tools.outcomes import JobReason
+from runlane.tools.outcomes import JobReason, Outcome
 
 TOOLSETS: Final = sorted({TOOLS[name].toolset.value for name in ADAPTERS})
 

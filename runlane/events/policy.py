@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Final
 
 
@@ -132,3 +133,28 @@ AUDIT_ACTIONS: Final = frozenset(
     )
 )
 """The audit actions (ADR 0017). Source: event bridge specification, "Domains in the catalog"."""
+
+
+CAUSE_BULK: Final = "bulk"
+"""The `cause` attribute of events from a bulk update."""
+
+
+_TARGET_FILTERS: Final = ("tags", "groups")
+_ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
+_RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
+
+TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "target.created": _TARGET_FILTERS,
+        "asset.discovered": _ASSET_FILTERS,
+        "asset.service.discovered": _ASSET_FILTERS,
+        "asset.port.opened": _ASSET_FILTERS,
+        "asset.url.discovered": _ASSET_FILTERS,
+        "asset.technology.detected": _ASSET_FILTERS,
+        "vulnerability.detected": (*_ASSET_FILTERS, "severity", "projects"),
+        "project.assets.added": (*_TARGET_FILTERS, "projects"),
+        "workflow.run.completed": _RUN_FILTERS,
+        "workflow.run.failed": _RUN_FILTERS,
+    }
+)
+"""The filters of each event that can start a run. The run scans the targets of the event."""

@@ -11,7 +11,7 @@ import orjson
 from temporalio.api.common.v1 import Payload, Payloads
 from temporalio.api.failure.v1 import Failure
 
-from runlane.events import scrub, scrub_excerpt
+from runlane.events.redaction.scrub import scrub, scrub_excerpt
 
 MAX_PAYLOAD_BYTES: Final = 16 * 1024
 """The maximum size of a payload from a worker. A legitimate batch result is a few hundred bytes."""

@@ -12,7 +12,7 @@ from prometheus_client import Counter
 
 from runlane.core import names
 from runlane.core.config import TemporalConfig
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.gateway.allowlist import ALLOWED_METHODS, CallKind, MethodRule, polled_queue
 from runlane.gateway.caller import GatewayCaller
 from runlane.gateway.errors import GatewayError, no_such_task, permission_denied, unauthenticated, unavailable

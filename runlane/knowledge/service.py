@@ -18,7 +18,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, queries, truth, wiki
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank

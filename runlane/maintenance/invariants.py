@@ -21,8 +21,9 @@ from runlane.events import EVENT_POLICY, Lane
 from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
-from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS, Outcome
+from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
+from runlane.tools.outcomes import Outcome
 from runlane.work.states import ENDED, WorkStatus
 
 SAMPLE_SIZE: Final = 5

@@ -17,9 +17,7 @@ from temporalio import activity
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
 from runlane.core.secret_refs import resolve_references
-from runlane.protocol import AttemptResult, ClaimedBatch
-from runlane.registry.lifecycle.states import Outcome
-from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
+from runlane.protocol import AttemptResult, BatchInput, BatchResult, ClaimedBatch
 from runlane.scanner.batch import BatchSpec, ToolBatch
 from runlane.scanner.children import call_periodically
 from runlane.scanner.client import WorkerApi, retry_while_unavailable
@@ -33,6 +31,7 @@ from runlane.scanner.spool import BatchIdentity, pack_results
 from runlane.scanner.tails import TailBuffers
 from runlane.scanner.tool_runners import UnavailableTool, resolve_tool
 from runlane.tools import TOOLS, Tool
+from runlane.tools.outcomes import Outcome
 
 log = structlog.get_logger(__name__)
 

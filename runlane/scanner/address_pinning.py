@@ -6,11 +6,10 @@ from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions
 from runlane.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.protocol import ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
-from runlane.tools.outcomes import JobReason
+from runlane.tools.outcomes import JobReason, Outcome
 from runlane.tools.targets import TargetKind
 
 

@@ -11,7 +11,6 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.children import ChildProcess, ChildSpec, ExitInfo, Launcher, call_periodically
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import ResourceLimits
@@ -30,6 +29,7 @@ from runlane.scanner.lines import (
 )
 from runlane.scanner.tracker import BatchTracker, ProbeTracker
 from runlane.tools import Tool
+from runlane.tools.outcomes import Outcome
 
 log = structlog.get_logger(__name__)
 

@@ -10,11 +10,11 @@ from typing import Final, TypeAlias
 import orjson
 
 from runlane.protocol import ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.outcomes import (
     COVERAGE_DROPPED,
     MAX_COVERAGE_BYTES,
     JobReason,
+    Outcome,
     parse_reason,
     sum_rejections,
 )

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from runlane.protocol import ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import EarlyOutcome, apply_job_options, get_job_rate, pin_address
 from runlane.scanner.batch import MAX_LAUNCHER_LOSSES, BatchSpec, ToolBatch
 from runlane.scanner.lines import append_stderr
@@ -38,6 +37,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.exclusions import read_denied
+from runlane.tools.outcomes import Outcome
 from runlane.tools.records import describe_rejection
 
 _FAILURE_OUTCOMES: Final = {

@@ -8,13 +8,13 @@ from typing import Final
 import orjson
 
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import MAX_ERROR_CHARS, DoneLine, RecordLine
 from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
 from runlane.tools.outcomes import (
     COVERAGE_DROPPED,
     MAX_COVERAGE_BYTES,
     JobReason,
+    Outcome,
     add_rejection,
     sum_rejections,
 )

@@ -69,3 +69,19 @@ def sum_rejections(*sources: object) -> dict[str, int]:
             if isinstance(reason, str) and type(count) is int and 0 < count < 2**31:
                 add_rejection(counts, reason, count)
     return counts
+
+
+class Outcome(StrEnum):
+    """The outcome of one attempt to run a job."""
+
+    COMPLETED = "completed"
+    TOOL_FAILED = "tool_failed"
+    TIMED_OUT = "timed_out"
+    FATAL = "fatal"
+    SKIPPED = "skipped"
+    MERGE_FAILED = "merge_failed"
+    LOST = "lost"
+    RELEASED = "released"
+    REJECTED = "rejected"
+    CANCELLED = "cancelled"
+    STALE = "stale"

@@ -14,7 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import work_attempts, work_item_details, work_items
-from runlane.registry.inventory.triage import CAUSE_BULK
+from runlane.events.policy import CAUSE_BULK
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases

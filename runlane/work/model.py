@@ -11,7 +11,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
-from runlane.events import scrub_excerpt
+from runlane.events.redaction.scrub import scrub_excerpt
 from runlane.work.kinds import AnyKind
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus

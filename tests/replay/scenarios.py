@@ -23,7 +23,7 @@ from runlane.integrations.transports.registry import build_transports
 from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import Outcome
 from runlane.worker import RUNNER
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph

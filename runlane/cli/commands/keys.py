@@ -297,7 +297,7 @@ async def create_sign_in_link(
 def _load_settings() -> "Settings":
     """Load settings from the environment and from the running local installation, if there is one."""
     from runlane.embedded.urls import adopt_running_stack
-    from runlane.events import use_redaction
+    from runlane.events.redaction.scrub import use_redaction
     from runlane.settings import Settings
 
     adopt_running_stack(state_dir())

@@ -254,7 +254,7 @@ async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
 
 def _load(required: Collection[str] = ()) -> "Settings":
     from runlane.cli.startup import check_values
-    from runlane.events import use_redaction
+    from runlane.events.redaction.scrub import use_redaction
     from runlane.logs import configure
     from runlane.settings import Settings, alias_conflicts, unknown_variables
 

@@ -7,8 +7,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, V
 
 from runlane.core.errors import Invalid
 from runlane.core.validation import field_errors
-from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.transport import DeliveryRejected, Endpoint
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy
+from runlane.integrations.transports.transport import Endpoint
 
 
 class TransportConfig(BaseModel):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
 
-from runlane.core.errors import Invalid
+from runlane.core.errors import Invalid, Refused
 from runlane.tools.addresses import is_allowed, is_always_denied, parse_address, parse_networks
 from runlane.tools.hosts import MalformedHost, normalize_host
 
@@ -142,3 +142,9 @@ def _parse_server(url: str) -> tuple[str, int] | None:
     except ValueError:  # several hosts
         return None
     return (parts.hostname, port) if parts.hostname and port else None
+
+
+class DeliveryRejected(Refused):
+    """The endpoint or the SSRF guard rejected the message. A retry will not help."""
+
+    default_code = "integration.rejected"

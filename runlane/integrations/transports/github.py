@@ -14,9 +14,10 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, RootModel, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse
 from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient
-from runlane.integrations.transports.transport import DeliveryRejected, SendResult
+from runlane.integrations.transports.transport import SendResult
 
 API_URL: Final = "https://api.github.com"
 

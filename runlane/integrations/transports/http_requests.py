@@ -17,13 +17,13 @@ from urllib.parse import quote, urlsplit
 import httpcore2
 import httpx2
 
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.masking import MASK
+from runlane.integrations.transports.ssrf_guard import ATTEMPT_TIMEOUT_S
 from runlane.integrations.transports.transport import (
-    ATTEMPT_TIMEOUT_S,
     MAX_EXCERPT,
     MAX_RESPONSE_BYTES,
-    DeliveryRejected,
     EndpointUnreachable,
     SendResult,
 )

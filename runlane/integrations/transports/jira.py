@@ -14,9 +14,9 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.formatting import LINK_TEXT
 from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient
-from runlane.integrations.transports.transport import DeliveryRejected
 
 DONE_CATEGORY: Final = "done"
 """The status category of closed issues. Every Jira status belongs to one category."""

@@ -16,6 +16,7 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.http_requests import OutboundResponse
 from runlane.integrations.transports.tickets import (
     ModelT,
@@ -25,7 +26,7 @@ from runlane.integrations.transports.tickets import (
     TrackerError,
     parse_response,
 )
-from runlane.integrations.transports.transport import DeliveryRejected, SendResult
+from runlane.integrations.transports.transport import SendResult
 
 API_URL: Final = "https://api.linear.app/graphql"
 CLOSED_STATES: Final = ("completed", "canceled")

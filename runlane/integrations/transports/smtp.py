@@ -21,9 +21,13 @@ from runlane.integrations.transports.config import BaseTransport, TransportConfi
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint, check_port
 from runlane.integrations.transports.formatting import LINK_TEXT, defuse
 from runlane.integrations.transports.http_requests import describe_error, redact_excerpt
-from runlane.integrations.transports.ssrf_guard import GuardedBackend, SystemResolver, create_tls_context
-from runlane.integrations.transports.transport import (
+from runlane.integrations.transports.ssrf_guard import (
     CONNECT_TIMEOUT_S,
+    GuardedBackend,
+    SystemResolver,
+    create_tls_context,
+)
+from runlane.integrations.transports.transport import (
     Endpoint,
     EndpointUnreachable,
     OutboundMessage,

@@ -25,13 +25,20 @@ import httpx2
 
 from runlane.core.errors import Invalid
 from runlane.core.proxies import Proxy, find_proxy, join_host_port, matches_host
-from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint, check_port
-from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S, CONNECT_TIMEOUT_S, DeliveryRejected
+from runlane.integrations.transports.egress_policy import (
+    DeliveryRejected,
+    EgressPolicy,
+    ForbiddenEndpoint,
+    check_port,
+)
 from runlane.tools.addresses import parse_address
 from runlane_sdk.tls import create_ssl_context, ssl_context
 
 Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
 """A resolver that returns a host's addresses in the order to try them."""
+
+CONNECT_TIMEOUT_S: Final = 5.0
+ATTEMPT_TIMEOUT_S: Final = 15.0
 
 MAX_ADDRESSES: Final = 3
 """The number of addresses tried per host."""

@@ -19,7 +19,7 @@ from pydantic import BaseModel, ValidationError
 
 from runlane.integrations.model import TEST_EVENT, TRIAGED, get_triage_effect
 from runlane.integrations.transports.config import BaseTransport, ConfigT, SecretsT
-from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.integrations.transports.formatting import LINK_TEXT, defuse, format_code_span
 from runlane.integrations.transports.http_requests import (
     OutboundRequest,
@@ -28,7 +28,6 @@ from runlane.integrations.transports.http_requests import (
     send_request,
 )
 from runlane.integrations.transports.transport import (
-    DeliveryRejected,
     Endpoint,
     EndpointUnreachable,
     OutboundMessage,

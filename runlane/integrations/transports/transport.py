@@ -16,8 +16,6 @@ from runlane.core.errors import Refused, Unavailable
 from runlane.integrations.model import IntegrationKind
 from runlane.messages.model import Message
 
-CONNECT_TIMEOUT_S: Final = 5.0
-ATTEMPT_TIMEOUT_S: Final = 15.0
 MAX_RESPONSE_BYTES: Final = 64 * 1024
 MAX_EXCERPT: Final = 2_048
 """The number of characters of a response that are stored, after redaction."""
@@ -27,12 +25,6 @@ class EndpointUnreachable(Unavailable):
     """The endpoint did not respond. A retry may succeed."""
 
     default_code = "integration.unreachable"
-
-
-class DeliveryRejected(Refused):
-    """The endpoint or the SSRF guard rejected the message. A retry will not help."""
-
-    default_code = "integration.rejected"
 
 
 class EndpointGone(Refused):

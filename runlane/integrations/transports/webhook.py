@@ -10,9 +10,10 @@ from pydantic import AfterValidator, ConfigDict, Field, RootModel, StringConstra
 
 from runlane.core import tracing
 from runlane.integrations.transports.config import BaseTransport, EndpointUrl, TransportConfig
+from runlane.integrations.transports.egress_policy import DeliveryRejected
 from runlane.integrations.transports.http_requests import post_json
 from runlane.integrations.transports.masking import find_sensitive_parts
-from runlane.integrations.transports.transport import DeliveryRejected, Endpoint, OutboundMessage, SendResult
+from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.integrations.transports.webhook_signing import MalformedKey, sign_webhook
 
 HEADER_PREFIX: Final = "header."

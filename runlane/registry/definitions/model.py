@@ -29,6 +29,7 @@ from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
+from runlane.events.policy import TRIGGER_EVENTS
 from runlane.events.redaction.scrub import is_credential_name
 from runlane.tools import TOOLS
 from runlane.tools.adapters import config_errors, option_schema
@@ -42,26 +43,6 @@ REQUEST: Final = "request"
 MAX_TRIGGERS: Final = 20
 """The maximum number of entries per definition, and of values per filter."""
 
-_TARGET_FILTERS: Final = ("tags", "groups")
-_ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
-_RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
-
-EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
-    {
-        "target.created": _TARGET_FILTERS,
-        "asset.discovered": _ASSET_FILTERS,
-        "asset.service.discovered": _ASSET_FILTERS,
-        "asset.port.opened": _ASSET_FILTERS,
-        "asset.url.discovered": _ASSET_FILTERS,
-        "asset.technology.detected": _ASSET_FILTERS,
-        "vulnerability.detected": (*_ASSET_FILTERS, "severity", "projects"),
-        "project.assets.added": (*_TARGET_FILTERS, "projects"),
-        "workflow.run.completed": _RUN_FILTERS,
-        "workflow.run.failed": _RUN_FILTERS,
-    }
-)
-"""The filters of each event that can start a run. The run scans the targets of the event."""
-
 
 def _as_list(value: object) -> object:
     return value if isinstance(value, list) else [value]
@@ -69,7 +50,7 @@ def _as_list(value: object) -> object:
 
 def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
     event = info.data.get("event")
-    supported = EVENTS.get(event or "", ())
+    supported = TRIGGER_EVENTS.get(event or "", ())
     if event and info.field_name not in supported:
         raise ValueError(
             f"Event {event!r} cannot be filtered by {info.field_name!r}. "
@@ -107,10 +88,9 @@ class Trigger(StrictModel):
     @field_validator("event")
     @classmethod
     def _check_event(cls, event: str) -> str:
-        if event != REQUEST and event not in EVENTS:
-            raise ValueError(
-                f"Event {event[:64]!r} cannot trigger a scan. Use one of: {', '.join((REQUEST, *EVENTS))}"
-            )
+        if event != REQUEST and event not in TRIGGER_EVENTS:
+            known = ", ".join((REQUEST, *TRIGGER_EVENTS))
+            raise ValueError(f"Event {event[:64]!r} cannot trigger a scan. Use one of: {known}")
         return event
 
     @property

@@ -13,7 +13,7 @@ from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.events import Envelope
-from runlane.registry.definitions.model import EVENTS
+from runlane.events.policy import TRIGGER_EVENTS
 
 MAX_HOPS: Final = 3
 """The maximum length of a chain of runs that trigger each other. A constraint on `hops` enforces it too."""
@@ -110,7 +110,7 @@ async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
     """Queue a run's discovery events, such as a new host, for the saved scans that start on such events."""
-    found = [event for event in envelopes if event.type in EVENTS]
+    found = [event for event in envelopes if event.type in TRIGGER_EVENTS]
     if not found:
         return
     subscribed = {row["event"] for row in await conn.fetch(_SUBSCRIBED_EVENTS, source.workspace_id)}

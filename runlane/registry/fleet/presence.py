@@ -31,7 +31,7 @@ from runlane.events import EVENT_CATALOG, Envelope
 from runlane.events.payloads.scanning import WorkerTimedOut
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.service import CONNECTED_STATUS, WorkerStatus, build_offline_events, to_worker
-from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import Outcome
 
 LossReason: TypeAlias = Literal["disconnected", "silent", "not_polling"]
 

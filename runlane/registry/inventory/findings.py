@@ -11,7 +11,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.registry.inventory import events, history, rechecks
 from runlane.registry.inventory.observations import (
     CheckCoverage,

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,

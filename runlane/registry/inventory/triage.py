@@ -22,7 +22,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import finding_activity, members, service_coverage, vulnerabilities
-from runlane.events import EVENT_CATALOG, Envelope, envelope, scrub_text
+from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import (
     VulnerabilitiesUpdated,
     VulnerabilityChanged,
@@ -30,13 +30,12 @@ from runlane.events.payloads.inventory import (
     VulnerabilityStatusUpdated,
     VulnerabilityUpdated,
 )
+from runlane.events.policy import CAUSE_BULK
+from runlane.events.redaction.scrub import scrub_text
 from runlane.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
 """Maximum number of IDs in one triage request."""
-
-CAUSE_BULK: Final = "bulk"
-"""The `cause` attribute of events from a bulk update."""
 
 
 class FindingStatus(StrEnum):

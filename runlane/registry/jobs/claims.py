@@ -34,10 +34,11 @@ from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_re
 from runlane.registry.jobs.web_context import get_web_context
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
-from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb, Outcome
+from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import JobCapacity
 from runlane.tools import Category, Toolset
+from runlane.tools.outcomes import Outcome
 from runlane.workspaces.secrets import decrypt_secrets
 
 

@@ -14,7 +14,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, jobs
-from runlane.events import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.tools.redaction import redact_urls

@@ -22,10 +22,10 @@ from runlane.core.offload import MAX_INLINE_CHARS, run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import uploads, workers
-from runlane.events import scrub_argvs, scrub_excerpt, scrub_text
+from runlane.events.redaction.argv import scrub_argvs
+from runlane.events.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.registry.lifecycle.states import Outcome
-from runlane.tools.outcomes import JobReason, sum_rejections
+from runlane.tools.outcomes import JobReason, Outcome, sum_rejections
 
 MAX_ERROR_CHARS = 2_000
 MAX_ARGUMENTS = 200

@@ -11,6 +11,7 @@ from typing import Final
 from runlane.core.errors import ImpossibleTransition
 from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
+from runlane.tools.outcomes import Outcome
 
 
 class JobStatus(StrEnum):
@@ -124,22 +125,6 @@ RUNS: Final = StateMachine(
         (RunStatus.RUNNING, RunVerb.CANCEL): RunStatus.CANCELLED,
     },
 )
-
-
-class Outcome(StrEnum):
-    """The outcome of one attempt to run a job."""
-
-    COMPLETED = "completed"
-    TOOL_FAILED = "tool_failed"
-    TIMED_OUT = "timed_out"
-    FATAL = "fatal"
-    SKIPPED = "skipped"
-    MERGE_FAILED = "merge_failed"
-    LOST = "lost"
-    RELEASED = "released"
-    REJECTED = "rejected"
-    CANCELLED = "cancelled"
-    STALE = "stale"
 
 
 NO_WORKER: Final = "no_worker"

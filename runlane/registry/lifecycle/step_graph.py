@@ -1,7 +1,4 @@
-"""Pure rules for a run's step graph: which steps can start, how steps and runs end, and batch sizes.
-
-The batch activity's payloads are also defined here, so that scan workers need no database modules.
-"""
+"""Pure rules for a run's step graph: which steps can start, how steps and runs end, and batch sizes."""
 
 import math
 from collections.abc import Sequence
@@ -19,33 +16,6 @@ BATCHES_PER_SLOT: Final = 4
 
 _TIMEOUT_MARGIN: Final = timedelta(minutes=10)
 _BLOCKING: Final = frozenset({StepStatus.FAILED, StepStatus.SKIPPED, StepStatus.CANCELLED})
-
-
-@dataclass(frozen=True, slots=True)
-class BatchInput:
-    """The input of the Temporal activity that runs a batch of scan jobs.
-
-    It holds only ids. The scan worker fetches the jobs themselves from the API.
-    """
-
-    dispatch_id: str
-    run_id: str
-    step_id: str
-    tool_id: str
-    size: int
-
-
-@dataclass(frozen=True, slots=True)
-class BatchResult:
-    """A scan worker's report of how a batch of jobs ended.
-
-    The outcomes of the individual jobs are read from the database, not from this report.
-    """
-
-    dispatch_id: str
-    outcome: str = "ended"
-    """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
-    staged: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ from runlane.core.errors import NotFound
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_error_logs, job_results, workers
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.lookups import read_job
+from runlane.tools.outcomes import Outcome
 
 
 @dataclass(frozen=True, slots=True)

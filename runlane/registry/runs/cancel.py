@@ -50,7 +50,6 @@ from runlane.registry.lifecycle.states import (
     STEPS,
     JobStatus,
     JobVerb,
-    Outcome,
     RunStatus,
     RunVerb,
     StepStatus,
@@ -59,6 +58,7 @@ from runlane.registry.lifecycle.states import (
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import LockedRun, lock_run, lock_step, read_job
+from runlane.tools.outcomes import Outcome
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""

@@ -36,7 +36,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus
+from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
 from runlane.registry.targets.host_targets import find_host_targets, outermost_hosts
@@ -45,7 +45,7 @@ from runlane.registry.targets.overlaps import lock_for_addition
 from runlane.registry.targets.service import create_imported_targets
 from runlane.tools import TOOLS, Category
 from runlane.tools.addresses import is_allowed, parse_address
-from runlane.tools.outcomes import add_rejection, sum_rejections
+from runlane.tools.outcomes import Outcome, add_rejection, sum_rejections
 from runlane.tools.scan_index import IndexEntry, ScanIndex
 
 MAX_HOSTS: Final = 10_000

@@ -13,8 +13,9 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.lifecycle.guards import is_rerun
-from runlane.registry.lifecycle.states import JOBS, JobStatus, Outcome, StepStatus
+from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
+from runlane.tools.outcomes import Outcome
 
 RETRIED: Final = "retried"
 

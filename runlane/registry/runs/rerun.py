@@ -35,16 +35,7 @@ from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.events import job_created_event
-from runlane.registry.lifecycle.states import (
-    JOBS,
-    RUNS,
-    STEPS,
-    JobStatus,
-    JobVerb,
-    Outcome,
-    Priority,
-    StepStatus,
-)
+from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, JobVerb, Priority, StepStatus
 from runlane.registry.runs.lookups import JobSnapshot, LockedRun, is_step, lock_run, lock_step, read_job
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import (
@@ -56,6 +47,7 @@ from runlane.registry.runs.start import (
 )
 from runlane.registry.targets.selection import source_from_run
 from runlane.tools.exclusions import Exclusion, ExclusionKind
+from runlane.tools.outcomes import Outcome
 
 CAUSE: Final = "rerun"
 """The `jobs.cause` and `job_histories.trigger` of a rerun that a user requested."""

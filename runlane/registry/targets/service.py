@@ -1,13 +1,12 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+# SQL interpolates only constants; values are bound parameters.
 """Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-import asyncpg
 from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -16,16 +15,15 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.offload import run_in_thread
-from runlane.db import commands, containment, query
+from runlane.db import containment, query
 from runlane.db.connection import Connection, Record
-from runlane.db.crud import not_found, require_found
+from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import assets, jobs, target_group_members, targets
+from runlane.db.tables import assets, target_group_members, targets
 from runlane.events import EVENT_CATALOG, Actor, Envelope, envelope
 from runlane.events.payloads.administration import TargetDeleted
 from runlane.events.payloads.inventory import TargetCreated
 from runlane.registry.definitions import trigger_queue
-from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.registry.targets import overlaps
 from runlane.registry.targets.networks import get_address_space, pin_network
 from runlane.registry.targets.selection import (
@@ -107,7 +105,7 @@ class ImportResult:
 
 _COLUMNS: Final = query.columns(targets, TargetRow)
 _IS_LIVE: Final = targets.c.deleted_at.is_(None)
-_NOT_FOUND_HINT: Final = "List targets with `runlane target list`."
+NOT_FOUND_HINT: Final = "List targets with `runlane target list`."
 
 
 def select_targets(workspace_id: UUID) -> Statement:
@@ -163,7 +161,7 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
     """Return a target, or raise `target.not_found`."""
     statement = select_targets(workspace_id).where(targets.c.id == target_id)
     target = await query.fetch_optional(conn, statement, TargetRow)
-    return require_found(target, "target", target_id, _NOT_FOUND_HINT)
+    return require_found(target, "target", target_id, NOT_FOUND_HINT)
 
 
 async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
@@ -292,7 +290,7 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
         detail = "Select targets with `targets`, `groups` or `tags`, and set `add` or `remove`."
         raise Invalid(detail, code="targets.none", fields={"add": detail})
     if missing := await find_missing_targets(conn, workspace_id, request.targets):
-        detail = f"Targets not found: {', '.join(map(str, missing[:5]))}. {_NOT_FOUND_HINT}"
+        detail = f"Targets not found: {', '.join(map(str, missing[:5]))}. {NOT_FOUND_HINT}"
         raise NotFound(detail, code="target.not_found", fields={"targets": detail})
     groups = await find_groups(conn, workspace_id, request.groups)
     source = source_from_selection(TargetSelection(request.targets, groups, request.tags))
@@ -310,101 +308,12 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
     return int(changed)
 
 
-_OPEN_RUNS: Final = """
+OPEN_RUNS: Final = """
 SELECT h.id FROM job_histories h
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL
   AND EXISTS (SELECT FROM run_targets r WHERE r.run_id = h.id AND r.target_id = $2)
 ORDER BY h.id
 """
-
-# Index: `jobs_live`.
-
-_LOCK_LIVE_JOBS: Final = f"""
-SELECT id, status = {IN_PROGRESS} AS is_in_progress FROM jobs
-WHERE run_id = ANY($1::uuid[]) AND {LIVE_JOB} AND target_id = $2
-ORDER BY id
-FOR UPDATE NOWAIT
-"""
-
-
-async def move_target(
-    conn: Connection, workspace_id: UUID, target_id: UUID, network: str | None, audit: AuditContext
-) -> TargetRow:
-    """Move a target into the internal network with this name or id. Idempotent.
-
-    If the network is None, the target is removed from its current network. The target's pending jobs are
-    requeued for the workers of the new network. Its recorded hosts, services and findings move with it,
-    except those that another target in the old network contains.
-
-    A target cannot be moved while it has jobs in progress, because their results would describe the old
-    network.
-
-    Raises:
-        NotFound: `target.not_found`, `network.not_found`.
-        Invalid: `target.address_refused`, the address is not allowed in the new network.
-        Conflict: `target.duplicate` if the new network has the target or one of its hosts.
-            `target.busy` if the target is locked or has jobs in progress, or if
-            a run that scans the target is starting or ending.
-    """
-    space = await get_address_space(conn, workspace_id, network)
-    await overlaps.lock_for_removal(conn, workspace_id, target_id)
-    # Runs are always locked before targets and jobs. This also waits for job admission, which holds the run.
-    runs = await query.fetch_values(conn, f"{_OPEN_RUNS} FOR NO KEY UPDATE OF h", workspace_id, target_id)
-    statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update(nowait=True)
-    rows = await _lock_nowait(conn, target_id, *query.to_sql(statement))
-    if not rows:
-        raise not_found("target", target_id, _NOT_FOUND_HINT)
-    target = query.to_row(rows[0], TargetRow)
-    if target.network_id == space.network_id:
-        return target
-    parse_target(target.value, space.cidrs, is_bound=space.is_bound)
-    if await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id) != runs:
-        raise Conflict(
-            f"Target '{target.value}' cannot be moved while a scan of it is starting or ending. Try again.",
-            code="target.busy",
-        )
-    live_jobs = await _lock_nowait(conn, target_id, _LOCK_LIVE_JOBS, runs, target_id)
-    if any(job["is_in_progress"] for job in live_jobs):
-        detail = f"Target '{target.value}' has jobs in progress. Wait for them or cancel them."
-        raise Conflict(detail, code="target.busy")
-    if await overlaps.hand_over_assets(conn, workspace_id, target_id) and runs:
-        detail = f"Target '{target.value}' shares hosts with another target. Move it when its scan has ended."
-        raise Conflict(detail, code="target.busy")
-    move = update(targets).where(targets.c.id == target_id).values(network_id=space.network_id)
-    try:
-        await query.execute(conn, move)
-    except asyncpg.UniqueViolationError as error:
-        detail = f"Target '{target.value}' already exists in the destination network."
-        raise Conflict(detail, code="target.duplicate") from error
-    await _move_assets(conn, workspace_id, target, space.network_id)
-    move_jobs = update(jobs).where(query.any_of(jobs.c.id, (job["id"] for job in live_jobs)))
-    await query.execute(conn, move_jobs.values(network_id=space.network_id, dispatch_id=None))
-    await commands.nudge_runs(conn, runs)
-    entry = AuditEntry(
-        AuditAction.TARGET_NETWORK,
-        workspace_id,
-        names.target_subject(target_id),
-        ordinal=None,
-        value=str(space.network_id) if space.network_id else None,
-        jobs=len(live_jobs),
-    )
-    await record_audit(conn, audit, entry)
-    return replace(target, network_id=space.network_id)
-
-
-async def _move_assets(
-    conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
-) -> None:
-    move = update(assets).filter_by(workspace_id=workspace_id, target_id=target.id)
-    try:
-        await query.execute(conn, move.values(network_id=network_id))
-    except asyncpg.UniqueViolationError as error:
-        detail = (
-            f"The destination network already has hosts of target '{target.value}'. "
-            "Delete the target and create it in that network, or delete those hosts."
-        )
-        raise Conflict(detail, code="target.duplicate") from error
-    await overlaps.request_recount(conn, [(workspace_id, target.id)])
 
 
 async def delete_target(
@@ -447,22 +356,9 @@ async def lock_idle_target(conn: Connection, workspace_id: UUID, target_id: UUID
     # This lock conflicts with the foreign key check of a run that is being started.
     statement = select(targets.c.value).filter_by(workspace_id=workspace_id, id=target_id).with_for_update()
     value = await query.fetch_value(conn, statement)
-    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
+    if runs := await query.fetch_values(conn, OPEN_RUNS, workspace_id, target_id):
         detail = f"Target '{value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
         raise Conflict(detail, code="target.busy")
-
-
-async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:
-    """Run a query with a NOWAIT lock and return its rows, or raise `target.busy` if a row is locked.
-
-    Waiting for the lock could deadlock with the transaction that merges scan results. That transaction locks
-    jobs first and targets second.
-    """
-    try:
-        return await conn.fetch(statement, *args)
-    except asyncpg.LockNotAvailableError as error:
-        detail = f"Target '{target_id}' is locked by another operation. Try again."
-        raise Conflict(detail, code="target.busy") from error
 
 
 async def _emit_created(

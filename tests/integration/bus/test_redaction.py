@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.events import scrub_data
+from runlane.events.redaction.event_data import scrub_data
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     audited,

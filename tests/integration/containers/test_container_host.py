@@ -11,7 +11,6 @@ import pytest
 from runlane.core.errors import Invalid, Unavailable
 from runlane.doctor.containers import check_containers
 from runlane.doctor.results import CheckLevel
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.config import ContainerSettings
 from runlane.scanner.containers import MIB, ContainerSpec
 from runlane.scanner.containers import host as container_host
@@ -19,6 +18,7 @@ from runlane.scanner.containers.engine import ContainerEngine
 from runlane.scanner.containers.host import prepare_engine, short_digest
 from runlane.settings import Settings
 from runlane.tools.connectors import ConnectorNetwork
+from runlane.tools.outcomes import Outcome
 from tests.integration.containers.container_jobs import BUSYBOX, DONE, make_host, run, script
 from tests.integration.containers.engine_proxy import serve_engine_proxy
 from tests.integration.containers.registry import registry

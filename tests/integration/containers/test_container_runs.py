@@ -9,8 +9,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.core import names
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.containers.engine import ContainerEngine
+from runlane.tools.outcomes import Outcome
 from tests.integration.containers.container_jobs import DONE, RECORD, ContainerHarness, make_host, run, script
 from tests.support.waiting import POLL_S, until
 

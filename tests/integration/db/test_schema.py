@@ -13,7 +13,8 @@ from runlane.events.payloads.base import FindingSeverity
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
-from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, Outcome
+from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS
+from runlane.tools.outcomes import Outcome
 from runlane.tools.records import RecordSeverity
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import ENDED, WorkStatus

@@ -14,7 +14,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
 
 from runlane.core import names
-from runlane.registry.lifecycle.step_graph import BatchInput
+from runlane.protocol import BatchInput
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 

@@ -14,10 +14,10 @@ from activities.results import EndedBatch, FinalizeInput, FinalizeResult, Result
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
-from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane.tools import parse_records, staged
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 

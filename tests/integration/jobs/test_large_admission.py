@@ -17,9 +17,9 @@ from runlane.bus.audit import AuditContext
 from runlane.core.config import DispatchLimits
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.policies import pauses
 from runlane.registry.runs.start import resume_run
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until

@@ -25,8 +25,8 @@ from runlane.maintenance.db_health import OpenTransaction, can_see_all_transacti
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
-from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
+from runlane.tools.outcomes import Outcome
 from tests.support.bus.event_bus import lane, running
 from tests.support.databases import Database
 from tests.support.waiting import until

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.core.config import DispatchLimits
 from runlane.maintenance.model import SweepCounts, SweepPart
-from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import FakeResult

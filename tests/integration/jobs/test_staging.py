@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, StagingResult, stage_results
-from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 

@@ -9,9 +9,9 @@ from temporalio.worker import Worker
 
 from runlane.bus.audit import AuditContext
 from runlane.core import names
+from runlane.protocol import BatchInput, BatchResult
 from runlane.registry.definitions.connectors import NewConnector, save_connector, set_connector_enabled
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.tools.connectors import read_manifest
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.manifests import ECHO

@@ -21,7 +21,6 @@ from runlane.core.errors import Unavailable
 from runlane.probes import screenshot
 from runlane.probes.job import parse_job
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.browser_batch import BrowserBatch
 from runlane.scanner.children import Launcher
@@ -30,6 +29,7 @@ from runlane.scanner.tool_detection import find_program
 from runlane.tools import TOOLS
 from runlane.tools.adapters.chromium import PROGRAM
 from runlane.tools.browser import PATH_VARIABLE
+from runlane.tools.outcomes import Outcome
 from runlane.tools.records import ScreenshotRecord, parse_screenshot_record
 from runlane.tools.urls import parse_url
 from tests.support.scanner.probe_servers import (

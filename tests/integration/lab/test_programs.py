@@ -13,7 +13,6 @@ import pytest_asyncio
 
 from runlane.lab.server import Lab
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
@@ -24,6 +23,7 @@ from runlane.scanner.tool_detection import detect_tools
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerJob
+from runlane.tools.outcomes import Outcome
 from runlane.tools.records import PortRecord
 from tests.support.waiting import until
 

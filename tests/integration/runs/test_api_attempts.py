@@ -7,9 +7,9 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
-from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage
+from runlane.tools.outcomes import Outcome
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll

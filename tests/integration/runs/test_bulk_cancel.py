@@ -17,12 +17,12 @@ from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.events import Actor
 from runlane.registry.jobs import finalization
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs import bulk, cancel, priority
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs.cancel import cancel_job
 from runlane.settings import Settings
+from runlane.tools.outcomes import Outcome
 from tests.support.databases import Database, open_loader
 from tests.support.factories import add_jobs, insert_pending_run, insert_workspace
 from tests.support.query_plans import plan

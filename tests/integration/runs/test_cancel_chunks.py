@@ -19,11 +19,11 @@ from runlane.registry.jobs import finalization
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.lifecycle.pending_reason import PendingReason
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs import cancel as run_cancel
 from runlane.registry.runs.bulk import abort, advance
 from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
 from runlane.registry.runs.explain import explain_job
+from runlane.tools.outcomes import Outcome
 from tests.support.factories import insert_pending_run
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
 from tests.support.registry.run_harness import RunHarness, graph

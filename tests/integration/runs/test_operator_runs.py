@@ -11,13 +11,14 @@ from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
-from runlane.registry.lifecycle.states import Outcome, Priority
+from runlane.registry.lifecycle.states import Priority
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs import priority
 from runlane.registry.runs.bulk import CancelFilter, begin_cancel
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 

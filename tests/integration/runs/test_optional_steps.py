@@ -9,13 +9,13 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.queries import InventoryFilter
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import RunState, adopt_run, close_step
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import Report, build_report
 from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane.tools import Category
+from runlane.tools.outcomes import Outcome
 from runlane.tools.portlists import parse_ports
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import OWNER

@@ -13,9 +13,9 @@ from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.job_counts import JobCount, sum_counts
+from runlane.tools.outcomes import Outcome
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import completed

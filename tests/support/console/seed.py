@@ -16,9 +16,9 @@ from runlane.core import names
 from runlane.events import EVENT_POLICY
 from runlane.registry.jobs.dispatch import DispatchRequest
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import adopt_run
 from runlane.statistics.model import PROJECTED_EVENTS
+from runlane.tools.outcomes import Outcome
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import add_key, notify, sequence_events

@@ -9,7 +9,6 @@ from uuid import uuid4
 import orjson
 
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec, ToolBatch
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
@@ -33,6 +32,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.options import ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import read_object
+from runlane.tools.outcomes import Outcome
 from tests.support.waiting import WAIT_S
 
 

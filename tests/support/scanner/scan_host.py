@@ -19,6 +19,7 @@ from temporalio.worker import Worker
 
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.protocol import BatchInput, BatchResult
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
 from runlane.registry.jobs.staging import (
     JobOutcome,
@@ -27,9 +28,8 @@ from runlane.registry.jobs.staging import (
     StagingResult,
     stage_results,
 )
-from runlane.registry.lifecycle.states import Outcome
-from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.storage import Storage, object_key
+from runlane.tools.outcomes import Outcome
 
 
 @dataclass(frozen=True, slots=True)

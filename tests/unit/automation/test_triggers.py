@@ -4,7 +4,8 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.events.catalog import LEAVES
-from runlane.registry.definitions.model import EVENTS, parse_definition
+from runlane.events.policy import TRIGGER_EVENTS
+from runlane.registry.definitions.model import parse_definition
 
 JOBS = {"a": {"run": "noop"}}
 
@@ -14,8 +15,8 @@ def on(entry: object) -> object:
 
 
 def test_trigger_events_are_catalog_events_about_targets() -> None:
-    assert EVENTS.keys() <= LEAVES.keys()
-    assert all(not name.startswith(("job.", "worker.", "operator.")) for name in EVENTS)
+    assert TRIGGER_EVENTS.keys() <= LEAVES.keys()
+    assert all(not name.startswith(("job.", "worker.", "operator.")) for name in TRIGGER_EVENTS)
 
 
 @pytest.mark.parametrize(

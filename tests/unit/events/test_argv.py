@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from runlane.events import scrub_argv, scrub_argvs
+from runlane.events.redaction.argv import scrub_argv, scrub_argvs
 from runlane.events.redaction.literal import CREDENTIAL_WORDS
 from runlane.protocol import ClaimedJob
 from runlane.scanner.lines import ProbeArgv

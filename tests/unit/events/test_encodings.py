@@ -8,7 +8,7 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from runlane.events import scrub, scrub_text
+from runlane.events.redaction.scrub import scrub, scrub_text
 
 SECRET = "Zq7madeUp42x"
 NOTATIONS = [

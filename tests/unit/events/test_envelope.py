@@ -14,12 +14,11 @@ from runlane.events import (
     BusEvent,
     Envelope,
     EventTemplate,
-    Redaction,
     TemplatedEvent,
     envelope,
-    use_redaction,
 )
 from runlane.events.payloads import base, scanning
+from runlane.events.redaction.scrub import Redaction, use_redaction
 from runlane.events.wire import decode, parse_sequence, to_fields, validate
 
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.events import scrub_data, sizes
+from runlane.events import sizes
 from runlane.events.payloads.administration import AssetGroupPayload
+from runlane.events.redaction.event_data import scrub_data
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,6 @@
 """Redaction of the beginning of a long text."""
 
-from runlane.events import scrub_excerpt, scrub_text
+from runlane.events.redaction.scrub import scrub_excerpt, scrub_text
 
 
 def test_credential_across_the_end_of_the_excerpt_is_masked() -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from runlane.events import Redaction, scrub, scrub_text, use_redaction
+from runlane.events.redaction.scrub import Redaction, scrub, scrub_text, use_redaction
 
 RUN = "01a22ba7-d81b-770c-84aa-4d540b75ff15"
 HEX = "af09" * 16

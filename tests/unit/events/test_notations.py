@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from runlane.events import scrub, scrub_argv, scrub_text
+from runlane.events.redaction.argv import scrub_argv
+from runlane.events.redaction.scrub import scrub, scrub_text
 
 SECRETS = ["Zq7madeUp42x", "k3j9x0q2m8v5b1n7c4z6", "Xy9$kLm2&pQ4!w"]
 WEAK_PASSWORDS = ["hunter2", "letmein"]

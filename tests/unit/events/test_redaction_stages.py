@@ -23,8 +23,10 @@ from runlane.cli.commands import processes
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import print_error
 from runlane.core.errors import Invalid, Unavailable
-from runlane.events import EVENT_CATALOG, Actor, Redaction, envelope, scrub, scrub_argv, use_redaction
+from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads import inventory
+from runlane.events.redaction.argv import scrub_argv
+from runlane.events.redaction.scrub import Redaction, scrub, use_redaction
 from runlane.gateway import activity_results
 from runlane.logs import configure
 from runlane.settings import Settings

@@ -10,8 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.events import scrub, scrub_text
-from runlane.events.redaction.scrub import MAX_DEPTH, MAX_SCAN_LENGTH, TRUNCATION_MARKER
+from runlane.events.redaction.scrub import MAX_DEPTH, MAX_SCAN_LENGTH, TRUNCATION_MARKER, scrub, scrub_text
 
 RUN = "01a22ba7-d81b-770c-84aa-4d540b75ff15"
 TOKEN = "q8Zt" * 12

@@ -12,9 +12,17 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from runlane.events import Redaction, scrub, scrub_argv, scrub_argvs, scrub_data, scrub_text, use_redaction
+from runlane.events.redaction.argv import scrub_argv, scrub_argvs
+from runlane.events.redaction.event_data import scrub_data
 from runlane.events.redaction.named_values import has_name_hint
-from runlane.events.redaction.scrub import is_credential_name, is_plain_record
+from runlane.events.redaction.scrub import (
+    Redaction,
+    is_credential_name,
+    is_plain_record,
+    scrub,
+    scrub_text,
+    use_redaction,
+)
 
 pytestmark = pytest.mark.slow
 

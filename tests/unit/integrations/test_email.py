@@ -10,10 +10,9 @@ from aiosmtpd.smtp import AuthResult
 
 from runlane.core.errors import Invalid
 from runlane.integrations.model import IntegrationKind, classify_status
-from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.integrations.transports.smtp import EmailTransport
 from runlane.integrations.transports.transport import (
-    DeliveryRejected,
     Endpoint,
     EndpointUnreachable,
     OutboundMessage,

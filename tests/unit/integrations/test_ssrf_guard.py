@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy, ForbiddenEndpoint
 from runlane.integrations.transports.http_requests import OutboundRequest, send_request
 from runlane.integrations.transports.ssrf_guard import SystemResolver, open_client
-from runlane.integrations.transports.transport import DeliveryRejected, EndpointUnreachable
+from runlane.integrations.transports.transport import EndpointUnreachable
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, sender
 from tests.support.scanner.probe_servers import server_context

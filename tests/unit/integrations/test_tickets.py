@@ -14,11 +14,10 @@ from httpx2 import AsyncClient
 
 from runlane.core.errors import Invalid
 from runlane.integrations.model import TEST_EVENT, TRIAGED, IntegrationKind
-from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.tickets import DETECTED, REOPENED, RESOLVED
 from runlane.integrations.transports.transport import (
-    DeliveryRejected,
     Endpoint,
     EndpointUnreachable,
     OutboundMessage,

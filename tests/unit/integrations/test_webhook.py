@@ -13,11 +13,10 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from runlane.core.errors import Invalid
 from runlane.integrations.model import IntegrationKind
 from runlane.integrations.transports import http_requests
-from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy
 from runlane.integrations.transports.http_requests import OutboundRequest, parse_retry_after, send_request
 from runlane.integrations.transports.transport import (
     MAX_RESPONSE_BYTES,
-    DeliveryRejected,
     Endpoint,
     EndpointUnreachable,
     OutboundMessage,

@@ -19,10 +19,10 @@ from runlane.registry.lifecycle.states import (
     STEPS,
     JobStatus,
     JobVerb,
-    Outcome,
     Priority,
     decide_transition,
 )
+from runlane.tools.outcomes import Outcome
 from runlane.work.states import WORK_ITEMS
 
 MACHINES: list[StateMachine[Any, Any]] = [JOBS, STEPS, RUNS, WORK_ITEMS]

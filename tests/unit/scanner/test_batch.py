@@ -12,13 +12,13 @@ import pytest
 import structlog.testing
 
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner import children
 from runlane.scanner.batch import BatchSpec, ProbeBatch
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes, read_mark
 from runlane.tools import TOOLS, Tool
+from runlane.tools.outcomes import Outcome
 from tests.support.waiting import WAIT_S, until
 
 

@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.protocol import ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import (
     MAX_ERROR_CHARS,
     DoneLine,
@@ -19,7 +18,7 @@ from runlane.scanner.lines import (
     encode_jobs,
     parse_line,
 )
-from runlane.tools.outcomes import COVERAGE_DROPPED, MAX_COVERAGE_BYTES, JobReason
+from runlane.tools.outcomes import COVERAGE_DROPPED, MAX_COVERAGE_BYTES, JobReason, Outcome
 
 
 def done(**fields: object) -> bytes:

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
 from runlane.tools.adapters.adapter import (
     Adapter,
     PerJob,
 )
+from runlane.tools.outcomes import Outcome
 from tests.support.scanner.program_batches import (
     batch_pids,
     make_batch,

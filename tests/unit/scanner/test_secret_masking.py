@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from runlane.core.secret_refs import find_secret_names, resolve_references
 from runlane.protocol import AttemptResult
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.secret_masking import MASK, MIN_FRAGMENT_CHARS, SecretMasker
+from runlane.tools.outcomes import Outcome
 
 SECRETS = st.text(
     st.characters(min_codepoint=33, max_codepoint=126), min_size=MIN_FRAGMENT_CHARS, max_size=60

@@ -10,10 +10,10 @@ import pytest
 
 from runlane.core.errors import Conflict, Invalid, Refused, Unavailable
 from runlane.protocol import AttemptResult
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.client import WorkerApi, retry_while_unavailable
 from runlane.scanner.delivery import ResultSender
 from runlane.scanner.spool import BatchIdentity, ResultPackage, Spool, pack_results
+from runlane.tools.outcomes import Outcome
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import WAIT_S
 

@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import DoneLine, RecordLine
 from runlane.scanner.tracker import TIMEOUT_MARGIN_S, ProbeTracker
+from runlane.tools.outcomes import Outcome
 
 
 def make_tracker(

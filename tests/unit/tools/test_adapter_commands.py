@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from runlane.core.errors import Invalid
 from runlane.protocol import ClaimedJob
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import EarlyOutcome, pin_address
 from runlane.settings import Settings
 from runlane.tools import TOOLS, ProcessMode, RateControl
 from runlane.tools.adapters import ADAPTERS, config_errors, naabu
 from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
+from runlane.tools.outcomes import Outcome
 from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, OWN_TEMPLATE, TOOL_CONTEXT, first_command
 
 

@@ -14,7 +14,6 @@ import pytest
 import pytest_asyncio
 
 from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
@@ -22,7 +21,7 @@ from runlane.scanner.programs import ProgramHost
 from runlane.scanner.tool_runners import create_program_batch
 from runlane.tools import TOOLS
 from runlane.tools.adapters import ADAPTERS
-from runlane.tools.outcomes import JobReason
+from runlane.tools.outcomes import JobReason, Outcome
 from tests.support.ports import free_port
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http

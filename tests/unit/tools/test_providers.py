@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from runlane.core.secret_refs import find_secret_names, resolve_references
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
 from runlane.tools.adapters import config_errors, subfinder
 from runlane.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.tools.adapters.options import BadOption, ToolOptions, provider_file, read_options
+from runlane.tools.outcomes import Outcome
 from tests.support.scanner.program_batches import make_batch, outcomes, run
 
 REFERENCES = {

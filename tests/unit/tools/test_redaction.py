@@ -9,8 +9,8 @@ import pytest
 
 from runlane.probes import webcheck, webcrawl, webprobe
 from runlane.protocol import AttemptResult
-from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.secret_masking import SecretMasker
+from runlane.tools.outcomes import Outcome
 from runlane.tools.records import parse_finding_record, parse_url_record
 from runlane.tools.redaction import redact_record, redact_urls, redact_value
 from runlane.tools.scan_index import open_scan_index
