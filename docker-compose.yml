@@ -94,7 +94,7 @@ services:
     volumes:
       - postgres-data:/var/lib/postgresql
       - ./deploy/postgres-init.sh:/docker-entrypoint-initdb.d/10-runlane.sh:ro
-      - ./runlane/embedded/postgres-init.sql:/opt/runlane/postgres-init.sql:ro
+      - ./runlane/local/embedded/postgres-init.sql:/opt/runlane/postgres-init.sql:ro
     shm_size: 256mb
     stop_signal: SIGINT
     healthcheck:

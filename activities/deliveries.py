@@ -21,33 +21,38 @@ from temporalio import activity
 
 from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
-from runlane.bus import outbox
-from runlane.core import tracing
-from runlane.core.crypto import Keyring
-from runlane.core.errors import RunlaneError
-from runlane.core.fair_semaphore import FairSemaphore
-from runlane.db.connection import Connection, Pool
-from runlane.events.redaction.scrub import scrub_text
-from runlane.integrations.deliveries import release_sender
-from runlane.integrations.due_watcher import DueWatcher
-from runlane.integrations.model import MAX_BREAKER_DELAY, DeliveryOutcome, IntegrationKind, classify_status
-from runlane.integrations.sender import (
+from runlane.alerts.integrations.deliveries import release_sender
+from runlane.alerts.integrations.due_watcher import DueWatcher
+from runlane.alerts.integrations.model import (
+    MAX_BREAKER_DELAY,
+    DeliveryOutcome,
+    IntegrationKind,
+    classify_status,
+)
+from runlane.alerts.integrations.sender import (
     ClaimedDelivery,
     DeliveryAttempt,
     DeliveryBatch,
     claim_deliveries,
     finalize_attempts,
 )
-from runlane.integrations.transports.egress_policy import DeliveryRejected
-from runlane.integrations.transports.http_requests import attempt_timeout
-from runlane.integrations.transports.transport import (
+from runlane.alerts.integrations.transports.http_requests import attempt_timeout
+from runlane.alerts.integrations.transports.transport import (
     MAX_EXCERPT,
     Endpoint,
     EndpointGone,
     OutboundMessage,
     Transport,
 )
-from runlane.messages.model import sanitize_text
+from runlane.alerts.messages.model import sanitize_text
+from runlane.bridge.bus import outbox
+from runlane.clients.egress_policy import DeliveryRejected
+from runlane.core import tracing
+from runlane.core.crypto import Keyring
+from runlane.core.errors import RunlaneError
+from runlane.core.fair_semaphore import FairSemaphore
+from runlane.core.redaction.scrub import scrub_text
+from runlane.db.connection import Connection, Pool
 from runlane.telemetry.metrics import LATENCY_BUCKETS_S
 
 log = structlog.get_logger(__name__)

@@ -8,8 +8,8 @@ from temporalio.converter import DataConverter, DefaultFailureConverter, Payload
 from temporalio.exceptions import ApplicationError
 
 from runlane.core.errors import RunlaneError, Unavailable
+from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events.redaction.scrub import scrub_excerpt
 
 DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
 MAX_TEXT_CHARS = 4_000

@@ -6,9 +6,17 @@ from functools import lru_cache
 from typing import TypedDict, TypeVar
 from uuid import UUID
 
+from runlane.bridge.events import (
+    EVENT_CATALOG,
+    TEMPLATE_ID,
+    Envelope,
+    EventTemplate,
+    Leaf,
+    TemplatedEvent,
+    envelope,
+)
+from runlane.bridge.events.payloads import scanning
 from runlane.core import names
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, EventTemplate, Leaf, TemplatedEvent, envelope
-from runlane.events.payloads import scanning
 from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
 

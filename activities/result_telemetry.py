@@ -14,8 +14,8 @@ from prometheus_client import Counter, Histogram
 from runlane.core import tracing
 from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.lifecycle.metrics import record_attempts
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.telemetry.metrics import LATENCY_BUCKETS_S
-from runlane.tools.outcomes import Outcome
 
 MERGE_SECONDS: Final = Histogram(
     "runlane_merge_duration_seconds", "Time to merge a group of batches.", buckets=LATENCY_BUCKETS_S

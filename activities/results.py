@@ -22,27 +22,26 @@ from activities.heartbeats import send_heartbeats
 from activities.job_events import build_job_events
 from activities.result_telemetry import MERGE_FAILURES, MERGE_SECONDS, record_decisions
 from activities.staged_results import NO_OUTPUT, AttemptOutput, read_bodies, take_within_budget
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import Envelope
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
-from runlane.events import Envelope
-from runlane.registry.definitions import trigger_queue
-from runlane.registry.definitions.trigger_queue import DiscoverySource
+from runlane.inventory import merge, trigger_queue
+from runlane.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
+from runlane.inventory.subjects import lock_subjects
+from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
-from runlane.registry.inventory import merge
-from runlane.registry.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
-from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.jobs.staging import scrub_rejections
 from runlane.registry.lifecycle.states import MAX_LOSSES, decide_transition
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.runs.job_counts import JobCount, count_decisions
-from runlane.storage import Storage
-from runlane.tools import Category, ParsedRecords
-from runlane.tools.outcomes import JobReason, Outcome, sum_rejections
-from runlane.tools.records import ScreenshotRecord
+from runlane.scanning.tools import Category, ParsedRecords
+from runlane.scanning.tools.outcomes import JobReason, Outcome, sum_rejections
+from runlane.scanning.tools.records import ScreenshotRecord
 
 log = structlog.get_logger(__name__)
 

@@ -17,9 +17,9 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from activities.failures import RUN_FAILED, translate_errors
 from activities.heartbeats import send_heartbeats
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection, Pool
-from runlane.events.redaction.scrub import scrub_text
 from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult

@@ -15,12 +15,12 @@ from uuid import UUID
 
 import orjson
 
-from runlane.registry.inventory.observations import LazyRecords
+from runlane.clients.storage import CorruptObject, Storage
+from runlane.inventory.observations import LazyRecords
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
-from runlane.storage import CorruptObject, Storage
-from runlane.tools import Category, ParsedRecords, Record, parse_records
-from runlane.tools.outcomes import Outcome, sum_rejections
-from runlane.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans
+from runlane.scanning.tools import Category, ParsedRecords, Record, parse_records
+from runlane.scanning.tools.outcomes import Outcome, sum_rejections
+from runlane.scanning.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024
 """The size above which a result is parsed in a thread, so that heartbeats continue."""

@@ -23,21 +23,21 @@ from temporalio.service import RPCError, RPCStatusCode
 from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
-from runlane.bus.audit_log import MAX_ARCHIVE_EVENTS, build_archive
+from runlane.alerts.integrations import deliveries
+from runlane.bridge.bus.audit_log import MAX_ARCHIVE_EVENTS, build_archive
+from runlane.clients.storage import Storage, keys_older_than, parse_workspace_id
 from runlane.core import names
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
-from runlane.integrations import deliveries
+from runlane.inventory import staleness, triage
 from runlane.knowledge import maintenance as knowledge
 from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
-from runlane.registry.inventory import staleness, triage
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.storage import Storage, keys_older_than, parse_workspace_id
 from runlane.work import sweeps, triggers
 
 log = structlog.get_logger(__name__)

@@ -43,7 +43,7 @@ from api.streaming.routes import router as streaming
 from api.targets.routes import router as targets
 from api.telemetry import TelemetryMiddleware
 from api.work_items.routes import router as work_items
-from api.worker.routes import router as worker
+from api.worker_protocol.routes import router as worker
 from api.workers.routes import router as workers
 from api.workspaces.routes import router as workspaces
 from runlane.core import names

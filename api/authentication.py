@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from api.cookies import load_session
 from api.rate_limits import get_client_address
 from api.resources import Resources
-from runlane.bus.audit import AuditAction
+from runlane.bridge.bus.audit import AuditAction
 from runlane.core import names
 from runlane.core.errors import RateLimited, Unauthenticated
 from runlane.registry.fleet import credentials

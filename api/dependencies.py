@@ -14,12 +14,12 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.authentication import get_principal
 from api.resources import Resources
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Actor
 from runlane.core.errors import Forbidden, Invalid
 from runlane.db.connection import Connection
 from runlane.db.idempotency import IdempotentRequest, hash_body
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.events import Actor
 from runlane.workspaces.api_keys import Principal, Scope
 
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")

@@ -7,7 +7,7 @@ returns 200, while `/readyz` and all authenticated routes return 503.
 import asyncio
 
 from runlane.db.connection import Pool
-from runlane.db.migrate import require_current, retry_check
+from runlane.maintenance.migrate import require_current, retry_check
 
 
 class MigrationCheck:

@@ -22,9 +22,9 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from api.middleware import API_HEADERS, get_request_id
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, RunlaneError, Unavailable
+from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
-from runlane.events.redaction.scrub import scrub_excerpt
 
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1

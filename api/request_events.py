@@ -17,10 +17,10 @@ from uuid import UUID
 from pydantic import BaseModel, JsonValue
 
 from api.dependencies import Access
-from runlane.bus.audit import RequestAuditEntry, record_audit
+from runlane.bridge.bus.audit import RequestAuditEntry, record_audit
+from runlane.bridge.events import Leaf
+from runlane.bridge.events.payloads.administration import RequestPayload
 from runlane.core.errors import Defect
-from runlane.events import Leaf
-from runlane.events.payloads.administration import RequestPayload
 
 P = ParamSpec("P")
 ResponseT = TypeVar("ResponseT", bound=BaseModel)

@@ -15,7 +15,14 @@ from api.runs.starter import RunStarter
 from api.shares import SharedCapacity
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
-from api.worker.control import ControlHub
+from api.worker_protocol.control import ControlHub
+from runlane.alerts.integrations.model import IntegrationKind
+from runlane.alerts.integrations.transports.registry import build_transports
+from runlane.alerts.integrations.transports.transport import Transport
+from runlane.alerts.notifications.feeds import BusFeed, NotificationFeed
+from runlane.clients.egress_policy import EgressPolicy
+from runlane.clients.storage import Storage
+from runlane.clients.temporal import connect as connect_temporal
 from runlane.core.crypto import Keyring
 from runlane.db.connection import (
     ACQUIRE_TIMEOUT_S,
@@ -25,15 +32,8 @@ from runlane.db.connection import (
     open_pool,
     workspace_transaction,
 )
-from runlane.integrations.model import IntegrationKind
-from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.registry import build_transports
-from runlane.integrations.transports.transport import Transport
-from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
-from runlane.storage import Storage
-from runlane.temporal import connect as connect_temporal
 from runlane.workspaces.api_keys import check_pepper
 
 LISTENER_POOL_SIZE: Final = 2

@@ -9,9 +9,9 @@ import asyncpg
 import psutil
 
 from benchmarks.waiting import wait_until
-from runlane.bus.checkpoints import get_bus_status
+from runlane.bridge.bus.checkpoints import get_bus_status
+from runlane.bridge.events import Lane
 from runlane.db.connection import Pool
-from runlane.events import Lane
 
 _WAL_POSITION = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint"
 

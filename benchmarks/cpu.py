@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import psutil
 
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 
 
 def spent(stack: Stack) -> dict[str, float]:

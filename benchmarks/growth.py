@@ -14,9 +14,9 @@ import asyncpg
 
 from benchmarks.report import Bound
 from runlane.db.connection import Connection, Pool, open_pool
-from runlane.db.migrate import seed_tools, upgrade
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import recovery, workers
+from runlane.maintenance.migrate import seed_tools, upgrade
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs

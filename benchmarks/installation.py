@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.embedded.selection import read_records
+from runlane.local.embedded.selection import read_records
 
 _BEGAN: Final = time.monotonic()
 

@@ -29,7 +29,7 @@ from runlane.maintenance.invariants import check
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.scanner.confinement import marked_processes
+from runlane.scanning.worker.confinement import marked_processes
 
 JOBS: Final = 100_000
 TIMEOUT_S: Final = 3_600

@@ -14,16 +14,16 @@ from typing import Final
 from uuid import UUID, uuid4
 
 from benchmarks.report import Bound
-from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
-from runlane.bus.checkpoints import get_bus_status
+from runlane.alerts.notifications import rules
+from runlane.alerts.notifications.rules import NewRule
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.bus.checkpoints import get_bus_status
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity, envelope
+from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import EVENT_CATALOG, Envelope, Severity, envelope
-from runlane.events.payloads.scanning import JobCancelled
-from runlane.notifications import rules
-from runlane.notifications.rules import NewRule
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
 

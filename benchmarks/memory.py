@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 
 _PEAK: Final = re.compile(r"^VmHWM:\s+(\d+) kB$", re.MULTILINE)
 _RESET: Final = "5"

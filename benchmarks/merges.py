@@ -33,21 +33,21 @@ from benchmarks import cpu, memory
 from benchmarks.growth import database_url, temporary_database
 from benchmarks.report import Bound
 from runlane.cli import GC_THRESHOLD
+from runlane.clients.storage import Storage, object_key
 from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.db import tables
 from runlane.db.connection import Connection, open_connection, open_pool
-from runlane.embedded.supervisor import Stack
+from runlane.inventory.assets import ensure_primary_assets
+from runlane.local.embedded.supervisor import Stack
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.storage import Storage, object_key
-from runlane.tools import TOOLS, Category
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools import TOOLS, Category
+from runlane.scanning.tools.outcomes import Outcome
 
 RECORDS: Final = 50_000
 """The default keeps the run short. The targets are meant for up to 300,000 records."""

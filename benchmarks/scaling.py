@@ -27,7 +27,7 @@ from benchmarks.waiting import wait_until
 from runlane.cli.platform import SERVER_ONLY_VARIABLES, Platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.processes import ProcessSpec
 from runlane.workspaces import api_keys
 from runlane.workspaces.service import WorkspacePolicy, create_workspace, update_policy
 

@@ -114,7 +114,7 @@ run_once() { docker compose --progress quiet run --rm --no-deps -T "$@"; }
 up() {
     local id service state limit_s
     # The containers' users must read these, whatever the umask of the clone was.
-    chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} runlane/embedded/postgres-init.sql
+    chmod a+rX deploy/{*.conf,*.yaml,postgres-init.sh,temporal-*.sh,files,monitoring{,/*}} runlane/local/embedded/postgres-init.sql
     limit_s=$(get_setting START_TIMEOUT_S)
     ! timeout --foreground "${limit_s:=900}" docker compose up --wait "$@" >&2 || return 0
     docker compose ps --all --format '{{.ID}} {{.Service}} {{.Status}}' | while read -r id service state; do

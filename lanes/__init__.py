@@ -1,6 +1,6 @@
 """The `runlane admin serve lanes` process, which runs the relays, the lanes and background tasks.
 
-`runlane.bus` defines the terms.
+`runlane.bridge.bus` defines the terms.
 """
 
 # Part of Runlane: runlane.cli.packages looks for this line.

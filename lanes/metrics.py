@@ -6,8 +6,8 @@ from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 from redis.exceptions import RedisError
 
-from runlane.bus import checkpoints, stream
-from runlane.bus.metrics import bus_metrics
+from runlane.bridge.bus import checkpoints, stream
+from runlane.bridge.bus.metrics import bus_metrics
 from runlane.db.connection import Pool
 
 

@@ -13,8 +13,8 @@ from datetime import timedelta
 from time import monotonic
 from typing import Final
 
+from runlane.bridge.events import BusEvent
 from runlane.core.backoff import pause
-from runlane.events import BusEvent
 
 MAX_EVENTS: Final = 7_000
 """Enough for a lane that lags as far as the relay's pacing allows."""

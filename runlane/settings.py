@@ -40,6 +40,7 @@ from runlane.core.config import (
     TemporalConfig,
 )
 from runlane.core.errors import Invalid
+from runlane.core.redaction.scrub import Redaction
 from runlane.core.setting_types import (
     BucketName,
     CaFile,
@@ -54,10 +55,9 @@ from runlane.core.setting_types import (
     checked,
 )
 from runlane.db.urls import parse_url
-from runlane.events.redaction.scrub import Redaction
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
-from runlane.tools import DEFAULT_SLOTS
+from runlane.scanning.tools import DEFAULT_SLOTS
 from runlane.work.kinds import (
     EXTRACTION_SLOTS,
     ITEM_TIMEOUT,

@@ -25,10 +25,10 @@ from temporalio.client import Client
 from xdist.scheduler import LoadFileScheduling
 
 from runlane.db.connection import Pool, open_pool
-from runlane.db.migrate import seed_tools, upgrade
-from runlane.embedded.supervisor import Stack
-from runlane.logs import QUIET_LOGGERS
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance.migrate import seed_tools, upgrade
 from runlane.settings import Settings
+from runlane.telemetry.logs import QUIET_LOGGERS
 from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 from tests.support.factories import insert_workspace
@@ -54,7 +54,7 @@ E2E_GROUPS = {
 The groups take about equally long. Tests that saturate the CPU are in one group, so that they never overlap.
 """
 FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
-CONTAINER_TESTS = "tests/integration/containers/"
+CONTAINER_TESTS = "tests/integration/scanning/containers/"
 """These tests run in one worker, so that they share one container engine and its images."""
 
 

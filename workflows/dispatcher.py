@@ -25,9 +25,9 @@ with workflow.unsafe.imports_passed_through():
     from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
     from activities.runs import BatchView, NextBatchesResult, RunActivities
     from runlane.core import names
-    from runlane.protocol import BatchInput, BatchResult
     from runlane.registry.jobs.dispatch import DispatchRequest, StepBacklog
     from runlane.registry.jobs.finalization import BatchEnding
+    from runlane.scanning.protocol import BatchInput, BatchResult
 
 # Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):

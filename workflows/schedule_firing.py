@@ -15,7 +15,7 @@ from temporalio.common import SearchAttributeKey
 with workflow.unsafe.imports_passed_through():
     from activities.schedules import DecideFiringInput, DecideFiringResult, ScheduleActivities
     from runlane.core import names
-    from runlane.registry.automation.schedule_spec import FiringOutcome
+    from runlane.core.schedule_spec import FiringOutcome
 
 # Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):

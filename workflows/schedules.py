@@ -33,7 +33,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
-from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing
+from runlane.core.schedule_spec import ScheduleTiming, parse_timing
 from runlane.registry.automation.schedules import DesiredSchedule
 from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
 from workflows.starters import WORKSPACE

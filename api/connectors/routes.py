@@ -11,7 +11,7 @@ from api.routers import create_router
 from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import connectors
-from runlane.tools.connectors import Manifest, load_manifest, read_manifest
+from runlane.scanning.tools.connectors import Manifest, load_manifest, read_manifest
 from runlane.workspaces.api_keys import Scope
 
 router = create_router("connectors")

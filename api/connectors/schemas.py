@@ -7,8 +7,8 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import JsonObject, ReasonRequest, ResponseModel
-from runlane.tools import Category, FanOut
-from runlane.tools.connectors import MAX_SOURCE_BYTES
+from runlane.scanning.tools import Category, FanOut
+from runlane.scanning.tools.connectors import MAX_SOURCE_BYTES
 
 
 class NewConnector(ReasonRequest):

@@ -26,9 +26,9 @@ from api.middleware import SecurityHeadersMiddleware, get_request_id
 from api.notifications.routes import count_unread_notifications
 from api.problems import to_problem
 from api.schemas import RequestModel
-from runlane.bus.audit import AuditAction
+from runlane.bridge.bus.audit import AuditAction
 from runlane.core.errors import Forbidden, Invalid, Refused
-from runlane.events.redaction.scrub import scrub_text
+from runlane.core.redaction.scrub import scrub_text
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
 

@@ -24,8 +24,8 @@ from api.events.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
-from runlane.bus import checkpoints, dead_letters
-from runlane.bus import queries as bus_queries
+from runlane.bridge.bus import checkpoints, dead_letters
+from runlane.bridge.bus import queries as bus_queries
 from runlane.core.errors import NotFound
 from runlane.db.pagination import MAX_LIMIT
 

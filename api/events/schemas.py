@@ -8,8 +8,8 @@ from pydantic import Field
 
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, ResponseModel, Timestamp
-from runlane.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
-from runlane.bus.queries import EventFilter
+from runlane.bridge.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
+from runlane.bridge.bus.queries import EventFilter
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]

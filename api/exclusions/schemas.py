@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints, model_validator
 
 from api.schemas import NetworkRef, Printable, ReasonRequest, ResponseModel
-from runlane.tools.exclusions import ExclusionKind
+from runlane.scanning.tools.exclusions import ExclusionKind
 
 Value = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 

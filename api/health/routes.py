@@ -13,8 +13,8 @@ from api.dependencies import AppResources, caller_with
 from api.health.schemas import Health, Readiness
 from api.resources import Resources
 from api.routers import create_router, get_operation_id
-from runlane.bus import checkpoints
-from runlane.bus.metrics import bus_metrics
+from runlane.bridge.bus import checkpoints
+from runlane.bridge.bus.metrics import bus_metrics
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS

@@ -12,7 +12,7 @@ from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
-from runlane.tools.scan_index import open_scan_index
+from runlane.scanning.tools.scan_index import open_scan_index
 from runlane.workspaces.api_keys import Principal, Scope
 from workflows.starters import RunToStart
 

@@ -6,7 +6,7 @@ from pydantic import AwareDatetime, BaseModel, Field
 
 from api.schemas import Printable, ResponseModel
 from runlane.registry.lifecycle.states import RunStatus
-from runlane.tools.scan_files import ScanFormat
+from runlane.scanning.tools.scan_files import ScanFormat
 
 
 class ImportQuery(BaseModel):

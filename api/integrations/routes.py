@@ -24,12 +24,12 @@ from api.integrations.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
+from runlane.alerts.integrations import replay, service
+from runlane.alerts.integrations.model import IntegrationKind, list_presets
+from runlane.alerts.integrations.secrets import IntegrationRef
+from runlane.alerts.integrations.transports.masking import mask_config
+from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
 from runlane.core.errors import Conflict, Invalid, NotFound, PreconditionRequired, Stale
-from runlane.integrations import replay, service
-from runlane.integrations.model import IntegrationKind, list_presets
-from runlane.integrations.secrets import IntegrationRef
-from runlane.integrations.transports.masking import mask_config
-from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.workspaces.api_keys import Scope
 
 router = create_router("integrations")

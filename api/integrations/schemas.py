@@ -8,8 +8,8 @@ from uuid import UUID
 from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
 from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, Timestamp
-from runlane.events import Severity
-from runlane.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind, Preset
+from runlane.alerts.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind, Preset
+from runlane.bridge.events import Severity
 
 MAX_ENTRIES = 100
 MAX_SECRETS = 50

@@ -30,11 +30,11 @@ from api.openapi import binary_response
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
+from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound, Unavailable
+from runlane.inventory import deletion, finding_groups, queries, triage
 from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
-from runlane.registry.inventory import deletion, finding_groups, queries, triage
-from runlane.storage import CorruptObject
 from runlane.workspaces.api_keys import Scope
 
 log = structlog.get_logger(__name__)

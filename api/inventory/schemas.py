@@ -12,10 +12,10 @@ from pydantic import AfterValidator, BeforeValidator, Field, StringConstraints, 
 from api.dependencies import PageQuery
 from api.schemas import Printable, RequestModel, ResponseModel
 from runlane.core.errors import Invalid
+from runlane.core.hosts import normalize_host
+from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
 from runlane.knowledge.queries import SubjectRow
-from runlane.registry.inventory.queries import InventoryFilter
-from runlane.registry.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
-from runlane.tools.hosts import normalize_host
 from runlane.workspaces.api_keys import Principal
 
 Severity = Literal["info", "low", "medium", "high", "critical"]

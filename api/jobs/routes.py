@@ -40,6 +40,7 @@ from api.runs.reruns import Reruns
 from api.runs.routes import RunId
 from api.runs.schemas import NewPriority, PriorityChanged, Rerun
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
+from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
@@ -56,8 +57,7 @@ from runlane.registry.runs.attempts import (
 )
 from runlane.registry.runs.bulk import CancelFilter
 from runlane.registry.runs.explain import explain_job, explain_run, list_backlog
-from runlane.storage import CorruptObject
-from runlane.tools.staged import TooManyBytes, filter_lines
+from runlane.scanning.tools.staged import TooManyBytes, filter_lines
 
 router = create_router("jobs")
 

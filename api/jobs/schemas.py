@@ -11,8 +11,8 @@ from api.schemas import ReasonRequest, ResponseModel, StepName, ToolId
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
-from runlane.tools import Category
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import Outcome
 
 
 class PendingCheck(ResponseModel):

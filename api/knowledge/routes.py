@@ -29,8 +29,8 @@ from api.knowledge.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Name, PageOf, ReasonQuery
+from runlane.clients.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.knowledge import patches, queries, service
 from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.queries import (

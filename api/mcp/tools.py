@@ -18,8 +18,8 @@ from api.inventory.schemas import Finding, FindingDetail, FindingQuery, Inventor
 from api.knowledge.schemas import SearchQuery
 from api.schemas import PageOf, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
+from runlane.inventory import queries as inventory
 from runlane.knowledge import queries as knowledge
-from runlane.registry.inventory import queries as inventory
 from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
 from runlane.workspaces.api_keys import Scope

@@ -21,7 +21,7 @@ from api.problems import problems
 from api.resources import Resources
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery, ReasonRequest, get_reason
-from runlane.bus.audit import AuditAction, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.workspaces import members, sessions

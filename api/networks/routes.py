@@ -12,7 +12,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.registry.targets import networks
+from runlane.inventory.targets import networks
 
 router = create_router("networks")
 

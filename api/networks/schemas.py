@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import Printable, RequestModel, ResponseModel
-from runlane.tools.targets import MAX_CIDRS
+from runlane.scanning.tools.targets import MAX_CIDRS
 
 NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 Cidrs = Annotated[

@@ -21,9 +21,9 @@ from api.notifications.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery
+from runlane.alerts.notifications import rules, service
+from runlane.alerts.notifications.model import MuteScope
 from runlane.core.errors import Conflict, NotFound
-from runlane.notifications import rules, service
-from runlane.notifications.model import MuteScope
 
 router = create_router("notifications")
 

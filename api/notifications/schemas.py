@@ -8,8 +8,8 @@ from pydantic import Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
 from api.schemas import GroupRef, Name, Printable, ReasonRequest, RequestModel, ResponseModel
-from runlane.events import Severity
-from runlane.messages.model import DigestEntry
+from runlane.alerts.messages.model import DigestEntry
+from runlane.bridge.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$", max_length=100)]

@@ -12,8 +12,8 @@ from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetai
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.projects import service
-from runlane.projects.model import MembershipRule
+from runlane.inventory.projects import service
+from runlane.inventory.projects.model import MembershipRule
 
 router = create_router("projects")
 

@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import Printable, RequestModel, ResponseModel
-from runlane.projects.model import MAX_RULES, RuleKind
+from runlane.inventory.projects.model import MAX_RULES, RuleKind
 
 ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 

@@ -11,11 +11,11 @@ from api.problems import problems
 from api.reports.schemas import ReportQuery, RunDiff
 from api.routers import create_router
 from api.runs.routes import RunId
-from runlane.bus.audit import AuditAction, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import NotFound
 from runlane.core.offload import run_in_thread
-from runlane.registry.inventory import history
+from runlane.inventory import history
 from runlane.reports.formats import MEDIA_TYPES, render
 from runlane.reports.model import build_report
 from runlane.workspaces.api_keys import Scope

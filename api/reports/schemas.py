@@ -6,7 +6,7 @@ from pydantic import Field
 
 from api.inventory.schemas import FindingFilters
 from api.schemas import ResponseModel
-from runlane.registry.inventory.history import ChangeType, EntryKind
+from runlane.inventory.history import ChangeType, EntryKind
 from runlane.reports.formats import ReportFormat
 
 

@@ -30,7 +30,7 @@ from api.runs.schemas import (
     StepCancelled,
 )
 from api.schemas import PageOf, ReasonRequest, get_reason
-from runlane.bus.audit import StepIdentity
+from runlane.bridge.bus.audit import StepIdentity
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse

@@ -13,10 +13,10 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from runlane.core.config import DispatchLimits
+from runlane.core.redaction.scrub import scrub_text
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events.redaction.scrub import scrub_text
 from workflows.starters import RunToStart, start_run_workflow
 
 START_TIMEOUT: Final = timedelta(seconds=5)

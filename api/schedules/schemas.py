@@ -19,7 +19,7 @@ from api.schemas import (
     TargetIds,
     Timestamp,
 )
-from runlane.registry.automation.schedule_spec import (
+from runlane.core.schedule_spec import (
     DEFAULT_CATCH_UP_S,
     DEFAULT_JITTER_S,
     MAX_CATCH_UP_S,

@@ -9,9 +9,9 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, ReasonQuery
 from api.secrets.schemas import Secret, SecretsRotated, SecretValue
+from runlane.alerts.integrations import secrets as integration_secrets
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.secret_refs import MAX_SECRET_NAME
-from runlane.integrations import secrets as integration_secrets
 from runlane.workspaces import second_factors, secrets
 
 router = create_router("secrets")

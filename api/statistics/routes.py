@@ -20,8 +20,8 @@ from api.statistics.schemas import (
     WorkspaceSummary,
 )
 from runlane.core.errors import NotFound
-from runlane.statistics import daily, summaries
-from runlane.statistics.model import select_metrics
+from runlane.inventory.statistics import daily, summaries
+from runlane.inventory.statistics.model import select_metrics
 
 router = create_router("statistics")
 

@@ -6,8 +6,8 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.schemas import Printable, ResponseModel
+from runlane.inventory.statistics.model import MAX_DAYS, Granularity, StatisticKind
 from runlane.registry.lifecycle.states import RunStatus
-from runlane.statistics.model import MAX_DAYS, Granularity, StatisticKind
 
 
 class StatisticQuery(BaseModel):

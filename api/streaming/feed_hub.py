@@ -14,9 +14,9 @@ from typing import Final
 
 import structlog
 
+from runlane.alerts.notifications.feeds import Feed, FeedFilter, FeedItem
 from runlane.core.errors import Conflict, Unavailable
 from runlane.db.connection import Pool
-from runlane.notifications.feeds import Feed, FeedFilter, FeedItem
 
 log = structlog.get_logger(__name__)
 

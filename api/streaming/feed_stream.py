@@ -12,7 +12,7 @@ from fastapi.sse import format_sse_event
 
 from api.resources import Resources
 from api.streaming.feed_hub import CHUNK_SIZE, CloseReason, FeedHub, FeedSubscriber
-from runlane.notifications.feeds import FeedFilter, FeedItem
+from runlane.alerts.notifications.feeds import FeedFilter, FeedItem
 
 PING_INTERVAL_S: Final = 15.0
 IDLE_INTERVAL_S: Final = 5.0

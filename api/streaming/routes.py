@@ -17,9 +17,9 @@ from api.streaming.feed_hub import FeedHub
 from api.streaming.feed_stream import FeedStream, resync_event
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream, encode_event
+from runlane.alerts.notifications.feeds import FeedFilter
+from runlane.bridge.events import Severity
 from runlane.core.errors import Conflict, NotFound, Unavailable
-from runlane.events import Severity
-from runlane.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Principal, Scope, is_key_active
 
 router = create_router()

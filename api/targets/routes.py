@@ -27,12 +27,12 @@ from api.targets.schemas import (
     UpdateTagsRequest,
     UpdateTagsResult,
 )
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.events import EVENT_CATALOG
+from runlane.inventory.targets import groups, service
+from runlane.inventory.targets.service import ImportRequest, TagUpdate
 from runlane.registry.jobs import target_moves
-from runlane.registry.targets import groups, service
-from runlane.registry.targets.service import ImportRequest, TagUpdate
 
 router = create_router("targets")
 

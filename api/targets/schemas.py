@@ -18,8 +18,8 @@ from api.schemas import (
     TagNames,
     TargetIds,
 )
-from runlane.registry.targets.service import TargetFilter
-from runlane.tools.targets import FileFormat
+from runlane.inventory.targets.service import TargetFilter
+from runlane.scanning.tools.targets import FileFormat
 
 
 class NewTarget(RequestModel):

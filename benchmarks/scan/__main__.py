@@ -31,8 +31,8 @@ from benchmarks.scan.hosts import (
 from benchmarks.scan.scanners import run_httpx, run_nmap, run_runlane, start_runlane
 from benchmarks.scan.scoring import WEAKNESSES, ScanResults, count_protocols, list_false, list_missed
 from benchmarks.scan.state import list_changes, take_snapshot
-from runlane.tools.adapters.nmap_scripts import SERVICE_SCRIPTS, TLS_SCRIPTS
-from runlane.tools.portlists import format_ports, parse_ports
+from runlane.scanning.tools.adapters.nmap_scripts import SERVICE_SCRIPTS, TLS_SCRIPTS
+from runlane.scanning.tools.portlists import format_ports, parse_ports
 
 SHARED_NAMES: Final = 2_000
 

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 from benchmarks.scan.hosts import NETWORK
 from benchmarks.scan.scoring import Finding, ScanResults
-from runlane.tools.products import normalize_service
+from runlane.scanning.tools.products import normalize_service
 
 RUNLANE: Final = str(Path(sys.executable).with_name("runlane"))
 _DESCRIPTIVE_SCRIPTS: Final = re.compile(

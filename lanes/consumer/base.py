@@ -5,7 +5,8 @@ the stream. The events are acknowledged in Redis after the commit. If the acknow
 delivers the events again, and the lane discards them as duplicates.
 
 The sink normally receives events in batches. If a batch fails, its events are retried one at a time to find
-the bad one. A process crash during a retry also counts as a failed attempt (see `runlane.bus.retries`).
+the bad one. A process crash during a retry also counts as a failed attempt (see
+`runlane.bridge.bus.retries`).
 """
 
 import asyncio
@@ -27,13 +28,13 @@ from lanes.consumer.redrive import Redriver
 from lanes.consumer.sink import Sink
 from lanes.outages import is_lock_lost, is_outage, is_transient, new_backoff
 from lanes.publish_cache import CachedEvents, PublishCache
-from runlane.bus import checkpoints, outbox, stream
-from runlane.bus.checkpoints import LanePosition
-from runlane.bus.retries import FailureTracker
-from runlane.bus.stream import StreamEntry
+from runlane.bridge.bus import checkpoints, outbox, stream
+from runlane.bridge.bus.checkpoints import LanePosition
+from runlane.bridge.bus.retries import FailureTracker
+from runlane.bridge.bus.stream import StreamEntry
+from runlane.bridge.events import EVENT_POLICY, BusEvent, is_subscribed
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection
-from runlane.events import EVENT_POLICY, BusEvent, is_subscribed
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)

@@ -12,15 +12,15 @@ from prometheus_client import Counter
 
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.entries import LaneMessage
-from runlane.bus import dead_letters
-from runlane.bus.dead_letters import FailedEvent, HandlerFailure
-from runlane.bus.retries import FailureHistory
-from runlane.bus.stream import DeadLetterCopy, Fields, LaneReader
+from runlane.bridge.bus import dead_letters
+from runlane.bridge.bus.dead_letters import FailedEvent, HandlerFailure
+from runlane.bridge.bus.retries import FailureHistory
+from runlane.bridge.bus.stream import DeadLetterCopy, Fields, LaneReader
+from runlane.bridge.events import BusEvent
+from runlane.bridge.events.wire import format_time, to_fields
 from runlane.core.json_values import clean_text
+from runlane.core.redaction.scrub import scrub, scrub_text
 from runlane.db.connection import Connection
-from runlane.events import BusEvent
-from runlane.events.redaction.scrub import scrub, scrub_text
-from runlane.events.wire import format_time, to_fields
 
 log = structlog.get_logger(__name__)
 

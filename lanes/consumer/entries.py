@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from runlane.bus.stream import StreamEntry
+from runlane.bridge.bus.stream import StreamEntry
+from runlane.bridge.events import BusEvent, find_leaf
+from runlane.bridge.events.wire import decode, parse_sequence
 from runlane.core.errors import Invalid
-from runlane.events import BusEvent, find_leaf
-from runlane.events.wire import decode, parse_sequence
 
 NO_SEQUENCE: Final = 0
 """Placeholder for an entry without a valid sequence number."""

@@ -11,10 +11,10 @@ from typing import Final
 
 from lanes.consumer.base import HandledBatch, LaneConsumer
 from lanes.consumer.entries import NO_SEQUENCE, consecutive_prefix
-from runlane.bus import checkpoints
-from runlane.bus.checkpoints import LanePosition
-from runlane.bus.stream import StreamEntry
-from runlane.events import BusEvent
+from runlane.bridge.bus import checkpoints
+from runlane.bridge.bus.checkpoints import LanePosition
+from runlane.bridge.bus.stream import StreamEntry
+from runlane.bridge.events import BusEvent
 
 BATCH_SIZE: Final = 500
 """Entries per iteration. Batches are large because the commit dominates the cost."""

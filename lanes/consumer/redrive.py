@@ -13,11 +13,11 @@ import structlog
 from lanes.consumer.dead_letters import dead_letter_key, describe_error
 from lanes.consumer.sink import Sink
 from lanes.outages import is_outage, is_transient
-from runlane.bus import checkpoints, dead_letters
-from runlane.bus.retries import CRASH_ERROR, FailureTracker
-from runlane.bus.stream import LaneReader
+from runlane.bridge.bus import checkpoints, dead_letters
+from runlane.bridge.bus.retries import CRASH_ERROR, FailureTracker
+from runlane.bridge.bus.stream import LaneReader
+from runlane.bridge.events.wire import decode
 from runlane.db.connection import Connection
-from runlane.events.wire import decode
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedConsumer
 from lanes.publish_cache import PublishCache
-from runlane.bus import checkpoints, stream
+from runlane.bridge.bus import checkpoints, stream
 from runlane.db import connection
 
 

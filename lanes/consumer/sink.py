@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Protocol
 
+from runlane.bridge.events import BusEvent, Lane
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, Lane
 
 
 class Sink(Protocol):

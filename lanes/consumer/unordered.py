@@ -19,9 +19,9 @@ from lanes.consumer.base import MAX_ATTEMPTS, HandledBatch, LaneConsumer, SinkCa
 from lanes.consumer.dead_letters import describe_error
 from lanes.consumer.entries import NO_SEQUENCE, LaneMessage, consecutive_prefix
 from lanes.outages import is_outage
-from runlane.bus import checkpoints
-from runlane.bus.checkpoints import LanePosition
-from runlane.events import BusEvent
+from runlane.bridge.bus import checkpoints
+from runlane.bridge.bus.checkpoints import LanePosition
+from runlane.bridge.events import BusEvent
 
 log = structlog.get_logger(__name__)
 

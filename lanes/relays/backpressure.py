@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 from prometheus_client import Counter
 
-from runlane.bus.outbox import BusSnapshot, LagLimits
+from runlane.bridge.bus.outbox import BusSnapshot, LagLimits
 
 log = structlog.get_logger(__name__)
 

@@ -18,15 +18,15 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from lanes.consumer.dead_letters import describe_error
 from lanes.outages import STALL_SETTINGS
-from runlane import temporal
+from runlane.clients import temporal
 from runlane.core import names, tracing
 from runlane.core.config import DispatchLimits
+from runlane.core.redaction.scrub import scrub_text
 from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
-from runlane.events.redaction.scrub import scrub_text
 from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
 from runlane.settings import Settings

@@ -23,14 +23,14 @@ from redis.exceptions import OutOfMemoryError
 
 from lanes.publish_cache import CachedEvents, PublishCache
 from lanes.relays.backpressure import HoldReason, Pacer
-from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
+from runlane.bridge.bus import checkpoints, dead_letters, leadership, outbox, stream
+from runlane.bridge.events import BusEvent, find_leaf
+from runlane.bridge.events.wire import to_fields, validate
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, open_pool
 from runlane.db.listener import listening
-from runlane.events import BusEvent, find_leaf
-from runlane.events.wire import to_fields, validate
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from lanes.consumer.sink import Sink
-from runlane.bus import audit_log
+from runlane.bridge.bus import audit_log
+from runlane.bridge.events import EVENT_POLICY, BusEvent, Lane
 from runlane.db.connection import Connection
-from runlane.events import EVENT_POLICY, BusEvent, Lane
 
 
 class AuditSink(Sink):

@@ -6,10 +6,10 @@ A Temporal workflow sends the queued events later. Tasks that subscribe to them 
 from collections.abc import Sequence
 
 from lanes.consumer.sink import Sink
+from runlane.alerts.integrations import deliveries
+from runlane.bridge.events import BusEvent, Lane
+from runlane.bridge.events.policy import is_deliverable
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, Lane
-from runlane.events.policy import is_deliverable
-from runlane.integrations import deliveries
 from runlane.work import triggers
 
 

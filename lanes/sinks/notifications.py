@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from lanes.consumer.sink import Sink
+from runlane.alerts.notifications import service as notification_service
+from runlane.alerts.notifications.model import may_notify
+from runlane.bridge.events import BusEvent, Lane
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, Lane
-from runlane.notifications import service as notification_service
-from runlane.notifications.model import may_notify
 
 
 class NotificationSink(Sink):

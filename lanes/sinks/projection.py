@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from lanes.consumer.sink import Sink
+from runlane.bridge.events import BusEvent, Lane
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, Lane
-from runlane.statistics import daily, summaries
-from runlane.statistics.model import PROJECTED_EVENTS, count_events, find_affected
+from runlane.inventory.statistics import daily, summaries
+from runlane.inventory.statistics.model import PROJECTED_EVENTS, count_events, find_affected
 
 
 class ProjectionSink(Sink):

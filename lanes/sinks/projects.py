@@ -6,11 +6,11 @@ from typing import Final
 from uuid import UUID
 
 from lanes.consumer.sink import Sink
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Lane
 from runlane.db.connection import Connection
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Lane
-from runlane.projects import membership
-from runlane.projects.membership import AffectedAsset
-from runlane.projects.model import RuleKind
+from runlane.inventory.projects import membership
+from runlane.inventory.projects.membership import AffectedAsset
+from runlane.inventory.projects.model import RuleKind
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
 

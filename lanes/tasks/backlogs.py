@@ -16,7 +16,7 @@ from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.listener import run_on_notify
-from runlane.projects import membership
+from runlane.inventory.projects import membership
 from runlane.registry.jobs import preemption
 from runlane.registry.runs import bulk
 from runlane.registry.runs import events as run_events

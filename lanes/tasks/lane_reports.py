@@ -11,8 +11,8 @@ from redis.exceptions import RedisError
 
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.runner import LaneConfig
-from runlane.bus import checkpoints, stream
-from runlane.bus.checkpoints import LaneReport
+from runlane.bridge.bus import checkpoints, stream
+from runlane.bridge.bus.checkpoints import LaneReport
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 

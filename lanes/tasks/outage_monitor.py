@@ -13,7 +13,7 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
 from lanes.outages import is_transient
-from runlane import temporal
+from runlane.clients import temporal
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS

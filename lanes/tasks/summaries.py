@@ -9,7 +9,7 @@ import structlog
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.locks import SUMMARIES, try_lock
-from runlane.statistics import daily, summaries
+from runlane.inventory.statistics import daily, summaries
 
 log = structlog.get_logger(__name__)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.core.documents import load_document
-from runlane.tools.checks.validation import MAX_FILE_BYTES, validate_custom_checks
+from runlane.scanning.tools.checks.validation import MAX_FILE_BYTES, validate_custom_checks
 
 
 def read_checks(paths: Iterable[Path]) -> list[Mapping[str, Any]]:

@@ -10,12 +10,12 @@ from runlane.cli.check_files import read_checks
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import escape_controls, escape_lines
 from runlane.cli.scan_request import ALL_NETWORKS
-from runlane.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
-from runlane.probes.programs import PROBES
-from runlane.tools import TOOLS
-from runlane.tools.checks import Check, builtin_checks
-from runlane.tools.intrusive import only_reads
-from runlane.tools.urls import MalformedUrl, parse_url
+from runlane.scanning.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
+from runlane.scanning.probes.programs import PROBES
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.checks import Check, builtin_checks
+from runlane.scanning.tools.intrusive import only_reads
+from runlane.scanning.tools.urls import MalformedUrl, parse_url
 
 
 def run_trial(name: str, service: str, *, default_logins: bool, intrusive: bool) -> ExitCode:

@@ -164,7 +164,7 @@ class ApiClient(RestClient):
         """Return the ID of the target given as a domain, address, CIDR, ID, ID suffix or `@last`."""
         if "." not in text and ":" not in text:
             return self.resolve("/v1/targets", text)
-        from runlane.tools.targets import parse_target
+        from runlane.scanning.tools.targets import parse_target
 
         value = text
         with suppress(Invalid):  # Only normalize; the API decides which addresses are allowed.

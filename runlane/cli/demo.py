@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from runlane.bus.queries import count_events, count_unpublished
+from runlane.bridge.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.commands.knowledge import add_sources
 from runlane.cli.errors import CommandError, ExitCode
@@ -23,14 +23,14 @@ from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.cli.up import print_console_link
 from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
-from runlane.embedded.shutdown import down
-from runlane.embedded.supervisor import stop_requested
-from runlane.lab.advisory_files import ADVISORIES, EXPECTED_EXPOSURES
-from runlane.lab.manifest import Inventory, LabManifest, compare
-from runlane.lab.network import parse_base
-from runlane.lab.server import Lab
-from runlane.logs import configure
+from runlane.local.embedded.shutdown import down
+from runlane.local.embedded.supervisor import stop_requested
+from runlane.local.lab.advisory_files import ADVISORIES, EXPECTED_EXPOSURES
+from runlane.local.lab.manifest import Inventory, LabManifest, compare
+from runlane.local.lab.network import parse_base
+from runlane.local.lab.server import Lab
 from runlane.registry.lifecycle.states import RUNS, RunStatus
+from runlane.telemetry.logs import configure
 
 POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0

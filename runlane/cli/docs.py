@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from api.app import create_app
+from runlane.bridge.events.docs import render_events
+from runlane.bridge.events.schemas import asyncapi_document, event_schemas
 from runlane.cli.command_docs import render_commands
 from runlane.cli.state_docs import render_states
-from runlane.events.docs import render_events
-from runlane.events.schemas import asyncapi_document, event_schemas
+from runlane.scanning.tools.checks.docs import render_checks
+from runlane.scanning.tools.connectors.manifest import manifest_schema
 from runlane.settings import Settings, example_environment, render_settings
-from runlane.tools.checks.docs import render_checks
-from runlane.tools.connectors.manifest import manifest_schema
 from runlane.work.docs import render_event_classes, render_kinds
 
 

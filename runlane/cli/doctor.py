@@ -6,16 +6,16 @@ from typing import Final
 
 from redis.exceptions import RedisError
 
-from runlane.bus import stream
+from runlane.bridge.bus import stream
 from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.doctor.checks import Diagnostic, run_checks
-from runlane.doctor.containers import check_containers
-from runlane.doctor.host import check_toolsets
-from runlane.doctor.processes import PROCESS_CHECKS
-from runlane.doctor.results import CheckLevel, CheckResult, describe_error
-from runlane.doctor.temporal import check_gateway
-from runlane.embedded.urls import adopt_running_stack
+from runlane.local.doctor.checks import Diagnostic, run_checks
+from runlane.local.doctor.containers import check_containers
+from runlane.local.doctor.host import check_toolsets
+from runlane.local.doctor.processes import PROCESS_CHECKS
+from runlane.local.doctor.results import CheckLevel, CheckResult, describe_error
+from runlane.local.doctor.temporal import check_gateway
+from runlane.local.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
 

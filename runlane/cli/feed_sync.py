@@ -15,11 +15,11 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import escape_controls, note
 from runlane.cli.startup import require_database
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded.urls import adopt_running_stack
 from runlane.knowledge.feeds import files, service
 from runlane.knowledge.feeds.model import FEEDS
-from runlane.logs import configure
+from runlane.local.embedded.urls import adopt_running_stack
 from runlane.settings import Settings
+from runlane.telemetry.logs import configure
 from runlane_sdk.rest import state_dir
 
 POLL_S: Final = 0.5

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from runlane.core.files import write_private
 from runlane.core.invitation_tokens import InvitationToken
-from runlane.scanner.credentials import CREDENTIAL_FILE
+from runlane.scanning.worker.credentials import CREDENTIAL_FILE
 from runlane.settings import Settings, variable
 
 

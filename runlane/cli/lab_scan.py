@@ -1,7 +1,7 @@
 """Scan the lab through the API, and read the results to check them."""
 
 from runlane.cli.client import ApiClient, Json, get_field
-from runlane.lab.manifest import (
+from runlane.local.lab.manifest import (
     Inventory,
     LabManifest,
     asset_key,

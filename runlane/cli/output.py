@@ -120,7 +120,7 @@ def note(text: str) -> None:
 
 def print_error(error: CommandError) -> None:
     """Print an error with its details and hint, redacting credentials."""
-    from runlane.events.redaction.scrub import scrub_text
+    from runlane.core.redaction.scrub import scrub_text
 
     first, *rest = scrub_text(error.message).splitlines() or [""]
     note(f"error: {first}")

@@ -30,13 +30,13 @@ from runlane.cli.seed import Seeded, seed_workspace
 from runlane.cli.startup import check_values
 from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import check_listening
-from runlane.embedded.state import STOP_GRACE_S
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
+from runlane.local.embedded.services import check_listening
+from runlane.local.embedded.state import STOP_GRACE_S
+from runlane.local.embedded.supervisor import Stack
 from runlane.registry.fleet.service import WorkerStatus
-from runlane.scanner.credentials import delete_credential
+from runlane.scanning.worker.credentials import delete_credential
 from runlane.settings import Settings
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -54,10 +54,10 @@ PRELOADED_MODULES: Final = (
     "runlane.cli",
     "api.server",
     "lanes.runner",
-    "runlane.gateway.server",
-    "runlane.queue_worker",
-    "runlane.scanner.worker",
-    "runlane.worker",
+    "runlane.processes.gateway.server",
+    "runlane.processes.queue_worker",
+    "runlane.scanning.worker.worker",
+    "runlane.processes.temporal_workers",
     "uvloop",
 )
 SERVER_ONLY_VARIABLES: Final = tuple(
@@ -121,7 +121,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
         await migrate_database(settings, lambda _: stack.run_once(migration))
         if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
-            from runlane.queue_worker import register_application
+            from runlane.processes.queue_worker import register_application
 
             await register_application(settings)
         seeded = await _seed(options, settings)

@@ -31,13 +31,13 @@ from runlane.cli.output import note, print_json
 from runlane.cli.reports import download_report, print_report, write_report
 from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
 from runlane.cli.watch import POLL_S, open_view
-from runlane.embedded.state import StackState, prepare_folder
-from runlane.embedded.urls import running_environment
-from runlane.logs import configure
+from runlane.core.addresses import Network, is_network_allowed
+from runlane.local.embedded.state import StackState, prepare_folder
+from runlane.local.embedded.urls import running_environment
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, JobStatus, RunStatus
 from runlane.reports.formats import ReportFormat
-from runlane.tools.addresses import Network, is_network_allowed
-from runlane.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.telemetry.logs import configure
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:

@@ -18,16 +18,16 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import DEFAULT_DEFINITION, parse_options, read_definition
 from runlane.cli.output import note
 from runlane.cli.reports import infer_format, require_writable
+from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
+from runlane.core.hosts import format_endpoint
 from runlane.registry.definitions.model import BUILTIN
 from runlane.reports.formats import ReportFormat
-from runlane.tools.addresses import parse_address
-from runlane.tools.exclusions import infer_exclusion
-from runlane.tools.hosts import format_endpoint
-from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
-from runlane.tools.records import RecordSeverity
-from runlane.tools.targets import MAX_NETWORK_ADDRESSES, MAX_RUN_ADDRESSES, parse_target
-from runlane.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
+from runlane.scanning.tools.exclusions import infer_exclusion
+from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports
+from runlane.scanning.tools.records import RecordSeverity
+from runlane.scanning.tools.targets import MAX_NETWORK_ADDRESSES, MAX_RUN_ADDRESSES, parse_target
+from runlane.scanning.tools.urls import DEFAULT_PORTS, MalformedUrl, parse_url
 
 _T = TypeVar("_T")
 
@@ -138,7 +138,7 @@ def parse_request(  # One argument per option of the command.
 
 
 def _read_templates(path: Path) -> list[str]:
-    from runlane.tools.adapters.nuclei_templates import read_template  # Importing pydantic is slow.
+    from runlane.scanning.tools.adapters.nuclei_templates import read_template  # Importing pydantic is slow.
 
     texts = []
     for file in sorted(path.rglob("*.y*ml")) if path.is_dir() else [path]:

@@ -61,7 +61,7 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
 
         Keyring.from_passphrases(settings.secret_key_texts)
     if settings.outbound_allowed_networks:
-        from runlane.integrations.transports.egress_policy import EgressPolicy
+        from runlane.clients.egress_policy import EgressPolicy
 
         EgressPolicy.from_settings(settings.outbound_allowed_networks)
     if "state_dir" in required:
@@ -148,8 +148,8 @@ async def _find_database_problem(settings: Settings, name: str) -> str | None:
     import asyncpg
 
     from runlane.db.connection import open_connection
-    from runlane.db.migrate import get_revision
     from runlane.maintenance.db_health import MINIMUM_POSTGRES, describe_role
+    from runlane.maintenance.migrate import get_revision
 
     try:
         async with open_connection(getattr(settings, name)) as conn:
@@ -194,7 +194,7 @@ async def _check_temporal(settings: Settings) -> str | None:
     from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
     from temporalio.service import RPCError, RPCStatusCode
 
-    from runlane import temporal
+    from runlane.clients import temporal
 
     namespace = settings.temporal_namespace
     for _ in range(TEMPORAL_ATTEMPTS):
@@ -220,7 +220,7 @@ async def _check_temporal(settings: Settings) -> str | None:
 async def _check_redis(settings: Settings) -> str | None:
     from redis.exceptions import AuthenticationError, RedisError
 
-    from runlane.bus import stream
+    from runlane.bridge.bus import stream
 
     try:
         async with stream.open_client(settings.redis_url) as redis:
@@ -235,7 +235,7 @@ async def _check_redis(settings: Settings) -> str | None:
 
 
 async def _check_s3(settings: Settings) -> str | None:
-    from runlane.storage import Storage, StorageRejected
+    from runlane.clients.storage import Storage, StorageRejected
 
     try:
         await Storage(settings.storage, timeout_s=CHECK_TIMEOUT_S).exists()

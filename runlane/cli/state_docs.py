@@ -13,7 +13,7 @@ from runlane.registry.lifecycle.states import (
     STEPS,
     decide_transition,
 )
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import WORK_ITEMS
 
 StatusT = TypeVar("StatusT", bound=StrEnum)

@@ -19,11 +19,11 @@ from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict
-from runlane.logs import configure
+from runlane.telemetry.logs import configure
 from runlane.workspaces.members import OPERATORS
 
 if TYPE_CHECKING:
-    from runlane.embedded.process_monitor import ProcessStatus
+    from runlane.local.embedded.process_monitor import ProcessStatus
 
 REFRESH_S: Final = 0.5
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}

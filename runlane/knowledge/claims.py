@@ -13,15 +13,15 @@ from uuid import UUID, uuid4
 from sqlalchemy import select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.knowledge import DocumentCommitted
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_docs as docs
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads.knowledge import DocumentCommitted
 from runlane.knowledge.documents import Document, Source, get_source, update_document
 from runlane.knowledge.extraction import merge_ranges
 from runlane.knowledge.model import (

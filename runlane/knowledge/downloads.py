@@ -15,8 +15,8 @@ from urllib.parse import urldefrag, urljoin
 import httpcore2
 import httpx2
 
-from runlane.integrations.transports.egress_policy import DeliveryRejected, EgressPolicy, ForbiddenEndpoint
-from runlane.integrations.transports.ssrf_guard import open_client
+from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy, ForbiddenEndpoint
+from runlane.clients.ssrf_guard import open_client
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 from runlane_sdk.errors import PermanentError, TransientError
 

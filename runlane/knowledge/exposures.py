@@ -15,7 +15,10 @@ from uuid import UUID, uuid4
 
 from sqlalchemy import func, select
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
 from runlane.core.names import vulnerability_subject
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
@@ -32,9 +35,8 @@ from runlane.db.tables import (
 )
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads.base import FindingSeverity
-from runlane.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
+from runlane.inventory.triage import IS_OPEN, IS_UNSETTLED
+from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
 from runlane.knowledge.advisories import Advisory, load_advisories, load_statements
 from runlane.knowledge.coverage import ProductCoverage
@@ -43,8 +45,6 @@ from runlane.knowledge.model import digest
 from runlane.knowledge.session import Session, find_settings, write_session
 from runlane.knowledge.software import Fingerprint, Software, identify
 from runlane.knowledge.versions import Scheme, parse_version
-from runlane.registry.inventory.triage import IS_OPEN, IS_UNSETTLED
-from runlane.registry.inventory.upserts import to_json
 
 SERVICES_PER_WRITE: Final = 50
 

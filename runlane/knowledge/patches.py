@@ -12,7 +12,7 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, Field
 from sqlalchemy import delete, select
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import workspace_subject
 from runlane.db import query

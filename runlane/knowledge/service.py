@@ -11,14 +11,14 @@ from uuid import UUID, uuid4
 
 from sqlalchemy import delete, select
 
-from runlane.bus.audit import AuditAction, AuditContext
+from runlane.bridge.bus.audit import AuditAction, AuditContext
 from runlane.core.errors import Invalid, TooLarge
+from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.events.redaction.scrub import scrub_text
 from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, queries, truth, wiki
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from runlane.knowledge.pack import Pack, normalize_product
-from runlane.tools import products
-from runlane.tools.products import VAGUE_VERSION, Build, Cpe
+from runlane.scanning.tools import products
+from runlane.scanning.tools.products import VAGUE_VERSION, Build, Cpe
 
 SYSTEMS: Final = {
     "windows": r"windows|win32|win64|microsoft-iis",

@@ -15,14 +15,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID, uuid4
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.knowledge import FactChanged
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.crud import require_found
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_slots as slots
-from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads.knowledge import FactChanged
 from runlane.knowledge import exposures, policies, wiki
 from runlane.knowledge import operations as ops
 from runlane.knowledge.model import SlotState, SourceRank, digest, one_line

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.clients.egress_policy import EgressPolicy
 from runlane.knowledge import downloads, ingestion, llm, maintenance, patches, truth, wiki
 from runlane.knowledge import operations as ops
 from runlane.knowledge.model import ModelConfig, Question

@@ -13,17 +13,17 @@ from redis.asyncio import Redis
 from redis.exceptions import ResponseError
 from sqlalchemy import func, select
 
-from runlane.bus.audit import AuditAction
+from runlane.bridge.bus.audit import AuditAction
+from runlane.bridge.events import EVENT_POLICY, Lane
 from runlane.core import names
 from runlane.db import query, tables
 from runlane.db.connection import Connection
-from runlane.events import EVENT_POLICY, Lane
+from runlane.inventory.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
-from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import ENDED, WorkStatus
 
 SAMPLE_SIZE: Final = 5

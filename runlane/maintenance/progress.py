@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from runlane.bus import checkpoints, leadership
-from runlane.bus.outbox import OLDEST_UNPUBLISHED_AT
+from runlane.bridge.bus import checkpoints, leadership
+from runlane.bridge.bus.outbox import OLDEST_UNPUBLISHED_AT
 from runlane.db import query
 from runlane.db.connection import Connection
 

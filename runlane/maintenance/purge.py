@@ -11,14 +11,14 @@ from uuid import UUID
 
 from sqlalchemy import Table, func, or_, select, update
 
-from runlane.bus.audit import AuditContext
+from runlane.alerts.integrations.secrets import IntegrationRef
+from runlane.alerts.integrations.service import delete_integration
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query, tables
 from runlane.db.commands import CommandKind, enqueue_schedule_sync
 from runlane.db.connection import Connection
 from runlane.db.tables import commands, lane_checkpoints, outbox_batches, workspaces
 from runlane.db.tables.base import metadata
-from runlane.integrations.secrets import IntegrationRef
-from runlane.integrations.service import delete_integration
 from runlane.registry.lifecycle.wakeups import nudge_firings
 from runlane.registry.runs.cancel import cancel_run
 from runlane.work.admin import cancel_items

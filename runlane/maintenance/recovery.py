@@ -19,20 +19,20 @@ from uuid import UUID
 
 from sqlalchemy import select, update
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.scanning import JobResetStuck
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.commands import CommandKind, enqueue_start
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, jobs
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.scanning import JobResetStuck
 from runlane.registry.lifecycle import events as lifecycle_events
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatus
 from runlane.registry.policies import blackouts
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
-from runlane.tools import FanOut
+from runlane.scanning.tools import FanOut
 
 CAUSE: Final = "sweep"
 """The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""

@@ -14,15 +14,15 @@ from uuid import UUID
 import asyncpg
 from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
-from runlane.bus import outbox
-from runlane.bus.audit_log import AuditArchive, AuditEventRow
-from runlane.bus.outbox import LANE_DEAD_AFTER
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit_log import AuditArchive, AuditEventRow
+from runlane.bridge.bus.outbox import LANE_DEAD_AFTER
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.scanning import JobResultCleaned
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_histories, job_results, jobs
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.scanning import JobResultCleaned
 from runlane.maintenance.model import Retention
 
 OUTBOX_DAYS: Final = 7

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane.core.hosts import format_endpoint
 from runlane.db.connection import Connection
-from runlane.registry.inventory.queries import ServiceRow
+from runlane.inventory.queries import ServiceRow
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.tools import Category
-from runlane.tools.hosts import format_endpoint
+from runlane.scanning.tools import Category
 
 _IS_CHECK_JOB: Final = f"""j.workspace_id = $1 AND j.status = '{JobStatus.COMPLETED}'
   AND j.category = '{Category.VULNERABILITIES}' AND NOT {is_rerun("j")}"""

@@ -86,7 +86,7 @@ def _render_html(report: "Report") -> bytes:
 def _load_template() -> "Template":
     import jinja2
 
-    from runlane.tools.products import merge_labels, omit_binary
+    from runlane.scanning.tools.products import merge_labels, omit_binary
 
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("runlane.reports", "."),

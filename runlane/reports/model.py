@@ -8,25 +8,25 @@ from uuid import UUID
 
 from sqlalchemy import select
 
+from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
 from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.tables import run_targets, targets
+from runlane.inventory import history, queries
+from runlane.inventory.history import RunDiff
+from runlane.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
+from runlane.inventory.targets.service import get_target
+from runlane.inventory.triage import FindingStatus
 from runlane.knowledge import coverage
-from runlane.registry.inventory import history, queries
-from runlane.registry.inventory.history import RunDiff
-from runlane.registry.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
-from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
 from runlane.registry.runs.queries import RunSummary, get_run_summary
-from runlane.registry.targets.service import get_target
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import SEVERITIES, Overview, build_overview, risk_order
-from runlane.tools.addresses import parse_address
-from runlane.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import JobReason
 
 MAX_ENTRIES: Final = 50_000
 """Services or findings per report, which is built in memory."""

@@ -12,9 +12,9 @@ from sqlalchemy import func
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
-from runlane.registry.inventory.queries import FindingRow, InventoryFilter, select_findings
-from runlane.registry.inventory.triage import OPEN_STATUSES, FindingStatus
-from runlane.tools.records import RecordSeverity
+from runlane.inventory.queries import FindingRow, InventoryFilter, select_findings
+from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
+from runlane.scanning.tools.records import RecordSeverity
 
 SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
 PERIOD_DAYS: Final = 30

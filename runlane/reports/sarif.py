@@ -7,9 +7,9 @@ from importlib.metadata import version
 from typing import Final
 from urllib.parse import quote
 
-from runlane.registry.inventory.queries import FindingRow
+from runlane.core.hosts import format_endpoint
+from runlane.inventory.queries import FindingRow
 from runlane.reports.model import FINDING_FIELDS, Report
-from runlane.tools.hosts import format_endpoint
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
 _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "low": "note", "info": "note"}

@@ -6,15 +6,15 @@ from uuid import UUID
 
 from sqlalchemy import func, select, update
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import work_attempts, work_item_details, work_items
-from runlane.events.policy import CAUSE_BULK
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases

@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlalchemy import func, select, update
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import locks, query

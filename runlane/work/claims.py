@@ -23,10 +23,10 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import Envelope
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.events import Envelope
 from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.kinds import eligible_queues

@@ -14,7 +14,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS, enqueue

@@ -15,12 +15,12 @@ from uuid import UUID
 from sqlalchemy import exists
 from sqlalchemy.sql import select
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import Envelope
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.events import Envelope
 from runlane.work import events
 from runlane.work.completion import explain_rejections
 from runlane.work.leases import claim_arrays

@@ -4,8 +4,8 @@ import inspect
 from datetime import timedelta
 from typing import Any, cast
 
-from runlane.events.catalog import LEAVES
-from runlane.events.policy import starts_tasks
+from runlane.bridge.events.catalog import LEAVES
+from runlane.bridge.events.policy import starts_tasks
 from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits
 from runlane_sdk.kinds import Payload, WorkKind
 

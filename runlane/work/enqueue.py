@@ -17,7 +17,7 @@ from itertools import groupby, repeat
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.json_values import is_unstorable

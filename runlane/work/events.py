@@ -6,12 +6,10 @@ Enqueuing and claiming emit no events, because they happen thousands of times pe
 from collections.abc import Sequence
 from typing import Any
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
-from runlane.core import names
-from runlane.db.connection import Record
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.leaf import PayloadT
-from runlane.events.payloads.work import (
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.bridge.events.leaf import PayloadT
+from runlane.bridge.events.payloads.work import (
     WorkItemCancelled,
     WorkItemDone,
     WorkItemEmitted,
@@ -19,6 +17,8 @@ from runlane.events.payloads.work import (
     WorkItemReleased,
     WorkItemRetried,
 )
+from runlane.core import names
+from runlane.db.connection import Record
 from runlane.work.model import ClaimedItem
 
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
 from runlane.db.connection import Connection
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
+from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.connection import encode_json
-from runlane.events.redaction.scrub import scrub_excerpt
 from runlane.work.kinds import AnyKind
 from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus

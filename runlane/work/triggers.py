@@ -17,14 +17,14 @@ from uuid import UUID
 import structlog
 from sqlalchemy import Text, select
 
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope
+from runlane.bridge.events.catalog import LEAVES
+from runlane.bridge.events.policy import starts_tasks
 from runlane.core.errors import Invalid
+from runlane.core.schedule_spec import Overlap, parse_timing, validate_spec
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import work_items, workspaces
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope
-from runlane.events.catalog import LEAVES
-from runlane.events.policy import starts_tasks
-from runlane.registry.automation.schedule_spec import Overlap, parse_timing, validate_spec
 from runlane.work.applications import REPLACES
 from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind

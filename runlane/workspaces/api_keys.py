@@ -18,8 +18,11 @@ from uuid import UUID
 from sqlalchemy import and_, bindparam, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, Actor, Leaf, envelope
+from runlane.bridge.events.leaf import PayloadT
+from runlane.bridge.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
@@ -34,9 +37,6 @@ from runlane.db.tables import (
     workers,
     workspaces,
 )
-from runlane.events import EVENT_CATALOG, Actor, Leaf, envelope
-from runlane.events.leaf import PayloadT
-from runlane.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 from runlane.workspaces.issuers import MAX_ISSUERS, MEMBER_QUOTA, end_sign_ins, revoke_workers, select_names
 
 _PREFIX_LENGTH: Final = 12

@@ -5,7 +5,7 @@ from typing import Final, NoReturn
 
 from sqlalchemy import Table, case, func, true, update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Unauthenticated
 from runlane.db import query

@@ -11,7 +11,9 @@ from uuid import UUID, uuid4
 import orjson
 from sqlalchemy import Text, cast, func, or_, select, union_all
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
+from runlane.bridge.events.payloads.administration import AuditExported
 from runlane.core import names
 from runlane.core.csv_cells import csv_cell
 from runlane.core.errors import Invalid
@@ -20,8 +22,6 @@ from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import api_keys, audit_events, members
-from runlane.events import EVENT_CATALOG, Actor, envelope
-from runlane.events.payloads.administration import AuditExported
 from runlane.workspaces.issuers import select_names
 
 MAX_EXPORT_EVENTS: Final = 50_000

@@ -12,7 +12,7 @@ from uuid import UUID
 import orjson
 from sqlalchemy import ARRAY, ColumnElement, Text, cast, delete, func, select, update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection

@@ -16,8 +16,10 @@ from uuid import UUID, uuid4
 from sqlalchemy import and_, case, delete, exists, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
+from runlane.bridge.events.payloads.administration import MemberPayload, PermissionGroupPayload
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
@@ -33,8 +35,6 @@ from runlane.db.tables import (
     sign_in_links,
     workspaces,
 )
-from runlane.events import EVENT_CATALOG, Leaf, envelope
-from runlane.events.payloads.administration import MemberPayload, PermissionGroupPayload
 from runlane.workspaces.api_keys import (
     ALL_SCOPES,
     Principal,

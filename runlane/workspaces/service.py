@@ -10,8 +10,10 @@ from uuid import UUID, uuid4
 from sqlalchemy import ARRAY, Text, cast, select, true, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
+from runlane.bridge.events.payloads.administration import WorkspaceCreated, WorkspaceDeleted, WorkspaceUpdated
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import validate_resource_name
@@ -19,8 +21,6 @@ from runlane.db import commands, locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, workspaces
-from runlane.events import EVENT_CATALOG, Actor, envelope
-from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceDeleted, WorkspaceUpdated
 from runlane.workspaces.api_keys import revoke_keys
 from runlane.workspaces.issuers import MEMBER_QUOTA, revoke_workers
 

@@ -22,7 +22,7 @@ from sqlalchemy import (
     update,
 )
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Unauthenticated
 from runlane.db import query

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from runlane.logs import configure
+from runlane.telemetry.logs import configure
 from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine

@@ -12,13 +12,8 @@ from uuid import UUID
 
 from lanes.relays.backpressure import BRAKE_RATIO
 from lanes.runner import SINKS
-from runlane.bus import outbox
-from runlane.bus.checkpoints import get_bus_status
-from runlane.db.connection import Connection, Record
-from runlane.events import BusEvent, Lane, is_subscribed
-from runlane.events.digests import get_severity, severities_from
-from runlane.integrations.model import IntegrationKind, is_selected
-from runlane.notifications.model import (
+from runlane.alerts.integrations.model import IntegrationKind, is_selected
+from runlane.alerts.notifications.model import (
     DEFAULT_MIN_SEVERITY,
     Audience,
     EventFacts,
@@ -26,9 +21,14 @@ from runlane.notifications.model import (
     may_notify,
     select_recipients,
 )
-from runlane.notifications.rules import load_audiences
-from runlane.statistics.model import METRICS as STATISTICS
-from runlane.statistics.model import StatisticKind, count_events
+from runlane.alerts.notifications.rules import load_audiences
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.checkpoints import get_bus_status
+from runlane.bridge.events import BusEvent, Lane, is_subscribed
+from runlane.bridge.events.digests import get_severity, severities_from
+from runlane.db.connection import Connection, Record
+from runlane.inventory.statistics.model import METRICS as STATISTICS
+from runlane.inventory.statistics.model import StatisticKind, count_events
 from tests.chaos.bus_publishers import Ledger
 from tests.chaos.bus_tenants import Tenant, WebhookLog
 

@@ -18,8 +18,8 @@ import psutil
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.embedded.errors import StackError
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.supervisor import Stack
 from tests.chaos.fault_injector import FaultInjector
 from tests.chaos.plan import FLUSHED, RESTORED, TRUNCATED, Injection
 

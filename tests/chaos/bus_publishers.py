@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID, uuid4
 
-from runlane.bus import outbox
-from runlane.bus.outbox import publish_best_effort
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.outbox import publish_best_effort
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
+from runlane.bridge.events.payloads.scanning import JobCancelled, JobCreated
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
-from runlane.events.payloads.scanning import JobCancelled, JobCreated
-from runlane.tools.records import RecordSeverity
+from runlane.scanning.tools.records import RecordSeverity
 from tests.chaos.bus_tenants import Tenant
 from tests.e2e.installation import DATABASE_ERRORS
 

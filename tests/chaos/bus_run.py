@@ -17,13 +17,13 @@ from typing import Final
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Lane
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
-from runlane.events import Lane
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from runlane.registry.runs.cancel import cancel_run
 from tests.chaos.bus_checks import RunRecords, check_bus

@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import AuditContext
+from runlane.alerts.integrations import service as integration_service
+from runlane.alerts.integrations.model import IntegrationKind
+from runlane.alerts.integrations.service import NewIntegration
+from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
+from runlane.alerts.notifications import rules
+from runlane.alerts.notifications.rules import NewRule
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Severity
 from runlane.cli.platform import Platform
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Connection, Pool
-from runlane.events import Severity
-from runlane.integrations import service as integration_service
-from runlane.integrations.model import IntegrationKind
-from runlane.integrations.service import NewIntegration
-from runlane.integrations.transports.webhook_signing import generate_signing_key
-from runlane.notifications import rules
-from runlane.notifications.rules import NewRule
-from runlane.projects import service as project_service
-from runlane.projects.model import MembershipRule, RuleKind
+from runlane.inventory.projects import service as project_service
+from runlane.inventory.projects.model import MembershipRule, RuleKind
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.workspaces import api_keys

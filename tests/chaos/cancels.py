@@ -11,7 +11,7 @@ from uuid import UUID
 import httpx2
 
 from runlane.db.connection import Record
-from runlane.scanner.confinement import marked_processes
+from runlane.scanning.worker.confinement import marked_processes
 from tests.chaos.bounds import NEVER_S, Timings
 from tests.chaos.endless_runs import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker

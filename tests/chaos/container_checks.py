@@ -7,7 +7,7 @@ from uuid import UUID
 
 from tests.chaos.containers import Containers, JobContainer, homes
 from tests.e2e.installation import EXIT_TIMEOUT_S, Installation, until
-from tests.integration.containers.engines import OPEN_PORTS
+from tests.integration.scanning.containers.engines import OPEN_PORTS
 
 _ATTEMPTS: Final = """
 SELECT a.job_id::text AS job_id, a.attempt, a.outcome FROM job_attempts a

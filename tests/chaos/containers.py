@@ -14,10 +14,10 @@ from docker.errors import DockerException
 
 from connectors.build import build
 from runlane.core import names
-from runlane.tools.connectors import load_manifest
+from runlane.scanning.tools.connectors import load_manifest
 from tests.chaos.plan import Injection
-from tests.integration.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
-from tests.integration.containers.engines import default_engine_url, is_reachable, serving_host
+from tests.integration.scanning.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
+from tests.integration.scanning.containers.engines import default_engine_url, is_reachable, serving_host
 
 TOOLSET: Final = "container=2"
 

@@ -11,8 +11,8 @@ from typing import Final
 
 import structlog
 
-from runlane.embedded.errors import StackError
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.supervisor import Stack
 from tests.chaos.plan import NEEDS, Injection
 
 log = structlog.get_logger(__name__)

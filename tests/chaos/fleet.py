@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from uuid import UUID
 
 from runlane.core.processes import python_argv
-from runlane.embedded.processes import ProcessSpec, RunningProcess, launch
+from runlane.local.embedded.processes import ProcessSpec, RunningProcess, launch
 from tests.e2e.installation import Installation, until
 from tests.support.link import Link
 

@@ -20,13 +20,13 @@ from uuid import UUID, uuid4
 
 import httpx2
 
-from runlane.bus import stream
+from runlane.bridge.bus import stream
 from runlane.core.processes import python_argv
-from runlane.doctor.checks import Diagnostic
-from runlane.doctor.processes import check_pollers, check_relay, check_schedules
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.servers import check_postgres, check_redis
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.doctor.checks import Diagnostic
+from runlane.local.doctor.processes import check_pollers, check_relay, check_schedules
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.servers import check_postgres, check_redis
+from runlane.local.embedded.processes import ProcessSpec
 from tests.chaos import work_kinds
 from tests.e2e.installation import DATABASE_ERRORS, Installation, open_installation
 from tests.support.bus.event_bus import created, produce

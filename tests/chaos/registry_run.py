@@ -14,8 +14,8 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
-from runlane.embedded.errors import StackError
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from runlane.registry.lifecycle.states import MAX_LOSSES
 from runlane.workspaces.service import allow_networks
@@ -236,7 +236,9 @@ class RegistryChaosRun:
             with suppress(StackError, psutil.Error):
                 children = psutil.Process(self._installation.platform.stack.pid(name)).children()
                 watchdogs += [
-                    child for child in children if "runlane.scanner.containers.watchdog" in child.cmdline()
+                    child
+                    for child in children
+                    if "runlane.scanning.worker.containers.watchdog" in child.cmdline()
                 ]
         return watchdogs
 

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import structlog
 
 from runlane.db.connection import open_connection
-from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.supervisor import Stack
-from runlane.embedded.urls import EXTERNAL_VARIABLES
+from runlane.local.embedded.processes import ProcessSpec
+from runlane.local.embedded.supervisor import Stack
+from runlane.local.embedded.urls import EXTERNAL_VARIABLES
 from tests.chaos.fault_injector import RECOVERY_LIMIT_S
 from tests.e2e.installation import until
 from tests.support.paths import ROOT

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.bounds import Timings, percentile
 from tests.chaos.cancels import CANCEL_CASES, CancelTimer
 from tests.chaos.endless_runs import make_targets

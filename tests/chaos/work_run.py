@@ -14,8 +14,8 @@ import psutil
 from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
 from runlane.maintenance import invariants
 from runlane.work.model import NewItem
 from runlane.work.runner.liveness import LOCK_FOLDER

@@ -7,8 +7,8 @@ import json
 import sys
 from pathlib import Path
 
-from runlane.events.catalog import LEAVES
-from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
+from runlane.bridge.events.catalog import LEAVES
+from runlane.bridge.events.payloads.base import EVENT_SCHEMA_VERSION
 from tests.support.event_compatibility import PayloadShapes, breaking_changes, get_shapes
 
 BASELINE = Path(__file__).parent / f"events-v{EVENT_SCHEMA_VERSION}.json"

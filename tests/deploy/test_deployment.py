@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.db.migrate import head
+from runlane.maintenance.migrate import head
 from tests.deploy.engine import open_engine, wait_until
 from tests.deploy.images import provide_images, third_party_images
 from tests.deploy.installation import URL, Installation

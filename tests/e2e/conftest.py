@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.cli.platform import PRELOADED_MODULES
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 
 
 @pytest_asyncio.fixture(scope="session")

@@ -17,22 +17,22 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from runlane.bus.queries import count_unpublished
+from runlane.bridge.bus.queries import count_unpublished
 from runlane.cli.client import ApiClient
 from runlane.cli.lab_scan import read_inventory, start_scan
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.state import StackState, prepare_folder
-from runlane.lab.manifest import compare
-from runlane.lab.network import parse_base
-from runlane.lab.server import Lab
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.state import StackState, prepare_folder
+from runlane.local.lab.manifest import compare
+from runlane.local.lab.network import parse_base
+from runlane.local.lab.server import Lab
 from runlane.maintenance.invariants import Violation, check
+from runlane.processes.temporal_workers import connect_temporal
 from runlane.registry.lifecycle.states import JOBS, RUNS
-from runlane.scanner.confinement import marked_processes
-from runlane.storage import Storage
-from runlane.worker import connect_temporal
+from runlane.scanning.worker.confinement import marked_processes
 from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
 from tests.replay.description import describe

@@ -10,12 +10,12 @@ from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
 from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from runlane.maintenance.model import Retention, SweepConfig, SweepPart
-from runlane.scanner.containers.engine import ContainerEngine
-from runlane.storage import Storage
+from runlane.scanning.worker.containers.engine import ContainerEngine
 
 _NO_RETENTION: Final = Retention(results_days=0)
 _PARTS: Final = (SweepPart.STAGED_RESULTS, SweepPart.STAGED_OBJECTS, SweepPart.SCREENSHOTS)

@@ -8,7 +8,7 @@ from pathlib import Path
 import asyncpg
 from redis.asyncio import Redis
 
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from tests.support.servers.nginx import run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.sources import CONDA_FORGE, stack_environment

@@ -10,8 +10,8 @@ import httpx2
 from redis.asyncio import Redis
 
 from runlane.core import names
-from runlane.lab.certificates import CertificateFactory
-from runlane.lab.model import CertificateKind
+from runlane.local.lab.certificates import CertificateFactory
+from runlane.local.lab.model import CertificateKind
 from tests.e2e.installation import RUN_LIMIT_S, Installation, until
 from tests.support.api_resources import dump_database
 from tests.support.bus.receivers import Received, Receiver, Reply

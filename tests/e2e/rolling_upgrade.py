@@ -13,7 +13,7 @@ import httpx2
 from runlane.cli.platform import PROCESSES
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.processes import ProcessSpec
 from tests.e2e.installation import Installation, until
 from tests.support.tcp import forward, serve_tcp
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.bus_run import BusPlan, open_bus_run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]

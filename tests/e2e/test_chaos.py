@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.bounds import NEVER_S
 from tests.chaos.containers import open_engine
 from tests.chaos.plan import plan

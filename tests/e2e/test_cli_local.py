@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from runlane.cli.errors import ExitCode
-from runlane.embedded.urls import running_environment
-from runlane.lab.server import Lab
+from runlane.local.embedded.urls import running_environment
+from runlane.local.lab.server import Lab
 from tests.e2e.commands import (
     CommandResult,
     find_processes,

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from runlane.core import names
 from runlane.db.connection import Record
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.endless_runs import endless_run, make_targets
 from tests.e2e.installation import EXIT_TIMEOUT_S, RUN_LIMIT_S, Installation, open_installation, until
 

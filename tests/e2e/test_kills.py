@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.e2e.installation import open_installation
 from tests.support.ports import free_port
 from tests.support.servers.daemons import require_program, run_nsd

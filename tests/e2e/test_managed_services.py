@@ -9,8 +9,8 @@ import pytest
 
 from runlane.cli.platform import PROCESSES, SERVER_ONLY_VARIABLES
 from runlane.core.processes import python_argv
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
 from tests.chaos import work_kinds
 from tests.e2e.installation import (
     LARGER_BATCHES,

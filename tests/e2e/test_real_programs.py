@@ -26,7 +26,7 @@ from benchmarks.scan.hosts import (
 )
 from runlane.cli.client import ApiClient
 from runlane.cli.platform import PlatformOptions, open_platform
-from runlane.scanner.tool_detection import find_executables
+from runlane.scanning.worker.tool_detection import find_executables
 from tests.support.paths import ROOT
 from tests.support.servers.daemons import require_program
 

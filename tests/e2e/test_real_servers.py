@@ -18,8 +18,8 @@ from uuid import UUID
 
 import pytest
 
-from runlane.embedded.fork_server import ForkServer
-from runlane.lab.network import has_ipv6_loopback
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.lab.network import has_ipv6_loopback
 from tests.e2e.installation import LARGER_BATCHES, Installation, open_installation
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import require_program, run_nsd, run_sshd, run_valkey

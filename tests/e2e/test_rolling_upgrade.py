@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 
 from runlane.core.processes import python_argv
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
 from tests.e2e.installation import Installation, open_installation, reserve_port, until

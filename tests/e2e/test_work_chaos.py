@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.embedded.fork_server import ForkServer
+from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.work_run import WorkPlan, run_work_chaos
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.invariant]

@@ -10,9 +10,9 @@ import pytest
 
 from runlane.cli.platform import PROCESSES, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
-from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import check_listening
+from runlane.local.embedded.fork_server import ForkServer
+from runlane.local.embedded.processes import ProcessSpec
+from runlane.local.embedded.services import check_listening
 from runlane_sdk import Client
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, is_process_alive

@@ -9,11 +9,11 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client
 
-from api.worker import control
+from api.worker_protocol import control
+from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
+from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
-from runlane.storage import Storage
-from runlane.worker import run_core, run_results
 from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.cli import Terminal

@@ -15,7 +15,7 @@ from runlane.db.connection import Pool
 from runlane.knowledge import extraction, llm
 from runlane.knowledge.model import Bundle, DocumentTopic, ModelConfig, Node
 from runlane.knowledge.pack import load_pack
-from runlane.queue_worker import build_functions
+from runlane.processes.queue_worker import build_functions
 from runlane.settings import Settings
 from tests.support.factories import insert_workspace
 from tests.support.knowledge.advisories import CORPUS, CVE, LAB_ADVISORIES, corpus_expectations, read_files

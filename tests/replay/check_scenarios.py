@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client, WorkflowHistory
 
+from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.storage import Storage
 from tests.replay.description import describe
 from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder

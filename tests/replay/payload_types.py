@@ -21,7 +21,7 @@ from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities
-from runlane.scanner.activity import ScanActivities
+from runlane.scanning.worker.activity import ScanActivities
 from workflows.registration import WORKFLOWS
 
 BASELINE: Final = Path(__file__).parent / "payload_baseline.json"

@@ -16,11 +16,11 @@ from typing import Final
 import structlog
 from temporalio.client import Client
 
+from runlane.clients.storage import Storage
 from runlane.db.connection import Pool, open_pool
-from runlane.db.migrate import seed_tools, upgrade
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance.migrate import seed_tools, upgrade
 from runlane.settings import Settings
-from runlane.storage import Storage
 from tests.replay.scenarios import SCENARIOS, Execution, Scenario
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import RunHarness

@@ -16,15 +16,15 @@ from temporalio.worker import Worker
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities, SweepBuckets
+from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.core.crypto import Keyring
-from runlane.integrations.transports.registry import build_transports
 from runlane.maintenance.model import SweepConfig, SweepPart
+from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.tools.outcomes import Outcome
-from runlane.worker import RUNNER
+from runlane.scanning.tools.outcomes import Outcome
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult

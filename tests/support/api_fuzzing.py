@@ -23,7 +23,7 @@ from schemathesis.core.failures import FailureGroup
 from schemathesis.specs.openapi import checks
 
 from api.mcp.tools import TOOLS
-from api.worker import schemas as worker
+from api.worker_protocol import schemas as worker
 from runlane.core import names
 
 HOSTILE_TEXTS: Final = ("a\x00b", "\ud800", "%_\\'\"{0}\n\u202e")

@@ -5,7 +5,7 @@ from uuid import UUID, uuid4
 
 from fastapi.routing import APIRoute
 
-from api.worker import routes as worker_routes
+from api.worker_protocol import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller

@@ -17,7 +17,7 @@ import asyncpg
 
 from runlane.db.connection import SESSION_SETTINGS, Pool, open_pool, register_codecs
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
 from tests.support.waiting import WAIT_S, until
 

@@ -9,10 +9,10 @@ from typing import TypeAlias
 
 from pydantic import JsonValue
 
+from runlane.bridge.events.leaf import Leaf
+from runlane.bridge.events.payloads.base import Payload
+from runlane.bridge.events.schemas import payload_schema
 from runlane.core.errors import Defect
-from runlane.events.leaf import Leaf
-from runlane.events.payloads.base import Payload
-from runlane.events.schemas import payload_schema
 
 FieldShape: TypeAlias = Mapping[str, JsonValue]
 """A field's `schema`, without annotations, and its `required` flag."""

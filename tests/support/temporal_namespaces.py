@@ -6,7 +6,7 @@ from google.protobuf.duration_pb2 import Duration
 from temporalio.api.workflowservice.v1 import ListWorkflowExecutionsRequest, RegisterNamespaceRequest
 from temporalio.client import Client
 
-from runlane.embedded.temporal import add_search_attributes
+from runlane.local.embedded.temporal import add_search_attributes
 
 
 class TemporalNamespaces:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from runlane.db.connection import Connection, Pool, open_connection
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 
 _LOGGED_STATEMENT: Final = re.compile(rb"LOG:  (?:statement|execute [^:]*): \s*(.{1,60})")
 

@@ -16,8 +16,8 @@ from api.dependencies import PageQuery
 from api.events.routes import get_event
 from api.events.schemas import Subject
 from api.schemas import Name, Timestamp
+from runlane.alerts.messages.model import get_subject_path
 from runlane.db.crud import not_found
-from runlane.messages.model import get_subject_path
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.audit_trail import AuditFilter, AuditRecord, ExportFormat

@@ -18,7 +18,7 @@ from api.definitions.schemas import NewDefinition, SavedDefinition
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, RequestModel
 from runlane.registry.definitions.model import BUILTIN, MAX_SOURCE_BYTES
-from runlane.tools import TOOLS
+from runlane.scanning.tools import TOOLS
 from runlane.workspaces.api_keys import Scope
 
 _HELP: Final = (

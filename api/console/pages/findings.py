@@ -31,10 +31,10 @@ from api.dependencies import PageQuery
 from api.inventory import routes as rest
 from api.inventory.schemas import Finding, FindingFilters, FindingGroup, FindingQuery
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.projects.service import list_projects
-from runlane.registry.inventory.finding_groups import FindingCounts, count_findings
-from runlane.registry.inventory.queries import UNASSIGNED
-from runlane.registry.inventory.triage import OPEN_STATUSES
+from runlane.inventory.finding_groups import FindingCounts, count_findings
+from runlane.inventory.projects.service import list_projects
+from runlane.inventory.queries import UNASSIGNED
+from runlane.inventory.triage import OPEN_STATUSES
 from runlane.workspaces.api_keys import Scope
 
 MAX_COUNTED: Final = 1_000

@@ -18,10 +18,16 @@ from api.dependencies import PageQuery
 from api.integrations import routes as rest
 from api.integrations.schemas import Events, Integration, IntegrationName, IntegrationPatch, NewIntegration
 from api.schemas import ReasonRequest, RequestModel
+from runlane.alerts.integrations.model import (
+    IntegrationKind,
+    Preset,
+    is_selected,
+    list_presets,
+    list_selected_types,
+)
+from runlane.alerts.integrations.transports.smtp import Security
+from runlane.bridge.events import LEAVES
 from runlane.db.crud import require_found
-from runlane.events import LEAVES
-from runlane.integrations.model import IntegrationKind, Preset, is_selected, list_presets, list_selected_types
-from runlane.integrations.transports.smtp import Security
 from runlane.workspaces.api_keys import Scope
 
 _TOKEN: Final = Field("secrets_token", "API token", kind="password")

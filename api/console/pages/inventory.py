@@ -38,12 +38,12 @@ from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import Asset, FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
 from api.schemas import ReasonRequest
+from runlane.core.hosts import format_endpoint
 from runlane.db.crud import require_found
-from runlane.registry.inventory import counts, queries
+from runlane.inventory import counts, queries
+from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
-from runlane.registry.targets.overlaps import list_asset_targets
-from runlane.tools.hosts import format_endpoint
-from runlane.tools.products import merge_labels, omit_binary
+from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
 _SEARCH_FIELDS: Final = ("search", "port", "product", "technology")

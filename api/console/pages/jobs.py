@@ -40,9 +40,9 @@ from api.jobs import routes as rest
 from api.jobs.schemas import AttemptDetail, CancelJobs, Job, JobDiagnosis, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
 from api.schemas import ReasonRequest
+from runlane.core.hosts import format_endpoint
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
 from runlane.registry.runs import queries, rerun
-from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
 
 _MAX_RETRIED: Final = 1_000

@@ -15,7 +15,7 @@ from api.console.routing import Context, action, page
 from api.events import routes as rest
 from api.events.schemas import DeadLetterSelection, DeadLettersQuery
 from api.schemas import ReasonRequest
-from runlane.bus import dead_letters
+from runlane.bridge.bus import dead_letters
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Scope
 

@@ -17,7 +17,7 @@ from api.dependencies import JobReader
 from api.streaming.feed_hub import FeedHub
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream
-from runlane.notifications.feeds import FeedFilter
+from runlane.alerts.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Scope
 
 HEARTBEAT_INTERVAL_S: Final = 2.0

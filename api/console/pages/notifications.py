@@ -12,10 +12,10 @@ from api.console.routing import Context, action, page
 from api.notifications import routes as rest
 from api.notifications.schemas import EventType, InboxQuery, MarkRequest, Notification
 from api.schemas import RequestModel
-from runlane import events
-from runlane.messages.model import EventSummary, get_event_path, get_subject_path
-from runlane.notifications import rules
-from runlane.notifications.model import Preferences, may_notify
+from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
+from runlane.alerts.notifications import rules
+from runlane.alerts.notifications.model import Preferences, may_notify
+from runlane.bridge import events
 from runlane.workspaces.api_keys import Scope
 
 

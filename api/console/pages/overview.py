@@ -44,7 +44,7 @@ from api.statistics.schemas import StatisticQuery
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
-from runlane.registry.inventory import counts
+from runlane.inventory import counts
 from runlane.workspaces.api_keys import Scope
 
 TREND_DAYS: Final = 30

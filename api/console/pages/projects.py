@@ -19,7 +19,7 @@ from api.projects import routes as rest
 from api.projects.schemas import NewProject, ProjectDetail, ProjectName, ProjectPatch
 from api.schemas import ReasonRequest
 from api.targets.routes import get_target_group
-from runlane.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
+from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.workspaces.api_keys import Scope
 
 _Values = Annotated[list[Value], pydantic.Field(default_factory=list, max_length=MAX_RULES)]

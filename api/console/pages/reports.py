@@ -28,7 +28,7 @@ from api.reports import routes as rest
 from api.reports.schemas import ReportQuery
 from api.runs.routes import get_run
 from api.schemas import RequestModel
-from runlane.registry.inventory.history import ChangeType, EntryKind
+from runlane.inventory.history import ChangeType, EntryKind
 from runlane.reports.formats import ReportFormat
 from runlane.workspaces.api_keys import Scope
 

@@ -35,7 +35,7 @@ from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
 from runlane.core import names
-from runlane.registry.inventory import counts
+from runlane.inventory import counts
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority
 from runlane.registry.runs import queries
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome

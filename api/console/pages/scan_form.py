@@ -17,11 +17,11 @@ from api.runs.schemas import NewRun, StartQuery
 from api.schemas import Name, NetworkRef, Printable, RequestModel
 from api.workers.routes import list_workers
 from runlane.db.pagination import MAX_LIMIT
+from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.model import BUILTIN
 from runlane.registry.definitions.service import find_definition
-from runlane.registry.targets import service as targets
-from runlane.tools import TOOLS
-from runlane.tools.adapters import PROGRAMS
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters import PROGRAMS
 from runlane.workspaces.api_keys import Scope
 
 SCAN_TYPES: Final = {

@@ -21,8 +21,8 @@ from api.schedules import routes as rest
 from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, ScheduleUpdate, ZoneName
 from api.schemas import ReasonRequest
 from api.targets.routes import get_target_group
-from runlane.registry.automation.schedule_spec import Overlap
-from runlane.registry.targets.service import get_target_values
+from runlane.core.schedule_spec import Overlap
+from runlane.inventory.targets.service import get_target_values
 from runlane.workspaces.api_keys import Scope
 
 _CUSTOM: Final = "custom"

@@ -25,8 +25,8 @@ from api.schemas import NetworkRef, ReasonRequest, RequestModel
 from api.targets.routes import get_target_group
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
-from runlane.registry.targets.service import get_target_values
-from runlane.tools.exclusions import infer_exclusion
+from runlane.inventory.targets.service import get_target_values
+from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.workspaces import service as workspaces
 from runlane.workspaces.api_keys import Scope
 

@@ -30,10 +30,10 @@ from api.statistics.schemas import TargetSummary, WorkspaceSummary
 from api.targets import routes as rest
 from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
-from runlane.registry.targets import service
-from runlane.registry.targets.service import count_assets, get_target_values
-from runlane.statistics.summaries import get_target_summaries
-from runlane.tools.targets import FileFormat
+from runlane.inventory.statistics.summaries import get_target_summaries
+from runlane.inventory.targets import service
+from runlane.inventory.targets.service import count_assets, get_target_values
+from runlane.scanning.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Scope
 
 

@@ -15,7 +15,7 @@ from api.inventory import routes as rest
 from api.inventory.schemas import BulkTriageRequest, Finding, FindingFilters, FindingQuery
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
-from runlane.registry.inventory.triage import FindingStatus
+from runlane.inventory.triage import FindingStatus
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.members import list_members
 

@@ -28,8 +28,8 @@ from api.workers import routes as rest
 from api.workers.schemas import Worker
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
+from runlane.inventory.targets.networks import list_networks
 from runlane.registry.fleet.invitations import NewWorkerInvitation
-from runlane.registry.targets.networks import list_networks
 from runlane.workspaces.api_keys import Scope
 
 

@@ -20,7 +20,7 @@ def list_checks(as_json: JsonFlag = False) -> None:
     """List the built-in checks. With --json, include their requests and patterns."""
     from dataclasses import asdict
 
-    from runlane.tools.checks import builtin_checks
+    from runlane.scanning.tools.checks import builtin_checks
 
     rows = [asdict(check) for check in builtin_checks().values()]
     if as_json:

@@ -29,7 +29,7 @@ Slug = Annotated[str, typer.Argument(metavar="NAME", help="Connector name, as us
 @app.command("validate")
 def validate(file: ManifestPath, digest: Digest = None, as_json: JsonFlag = False) -> None:
     """Validate a connector's manifest file without registering it."""
-    from runlane.tools.connectors import read_manifest
+    from runlane.scanning.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest))
     print_result(
@@ -51,7 +51,7 @@ def create(
 
     The tool runs only on scan workers whose list of allowed images includes the tool's image digest.
     """
-    from runlane.tools.connectors import read_manifest
+    from runlane.scanning.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest)).as_json()
     with open_client() as client:
@@ -112,7 +112,7 @@ def _print_change(result: Json, action: str, *, as_json: bool) -> None:
 
 def _read(file: Path, digest: str | None) -> Json:
     """Load a connector's manifest from a file, optionally replacing the image digest in it."""
-    from runlane.tools.connectors import load_manifest
+    from runlane.scanning.tools.connectors import load_manifest
 
     path = file / MANIFEST if file.is_dir() else file
     try:

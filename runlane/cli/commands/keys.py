@@ -68,7 +68,7 @@ def create_key(
     """Create an API key. Its value is shown only once."""
     if network is not None and platform:
         raise CommandError("--network cannot be combined with --platform.", ExitCode.USAGE)
-    from runlane.registry.targets import networks
+    from runlane.inventory.targets import networks
     from runlane.workspaces import api_keys
     from runlane.workspaces import service as workspace_service
 
@@ -174,7 +174,7 @@ def update_workspace(
     as_json: JsonFlag = False,
 ) -> None:
     """Update a workspace and show its allowed networks and limits."""
-    from runlane.bus.audit import AuditContext
+    from runlane.bridge.bus.audit import AuditContext
     from runlane.workspaces import second_factors
     from runlane.workspaces import service as workspace_service
 
@@ -221,7 +221,7 @@ def delete_workspace(
     as_json: JsonFlag = False,
 ) -> None:
     """Delete a workspace and all its data except the audit log. This cannot be undone."""
-    from runlane.bus.audit import AuditContext
+    from runlane.bridge.bus.audit import AuditContext
     from runlane.workspaces import service as workspace_service
 
     if not yes:
@@ -277,7 +277,7 @@ async def create_sign_in_link(
 
     If `group` is given, the member is first put in that permission group, and is created if necessary.
     """
-    from runlane.bus.audit import AuditContext
+    from runlane.bridge.bus.audit import AuditContext
     from runlane.workspaces import api_keys, members, second_factors, sessions
     from runlane.workspaces import service as workspace_service
 
@@ -296,8 +296,8 @@ async def create_sign_in_link(
 
 def _load_settings() -> "Settings":
     """Load settings from the environment and from the running local installation, if there is one."""
-    from runlane.embedded.urls import adopt_running_stack
-    from runlane.events.redaction.scrub import use_redaction
+    from runlane.core.redaction.scrub import use_redaction
+    from runlane.local.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
 
     adopt_running_stack(state_dir())

@@ -40,8 +40,8 @@ def up(
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:
     """Stop the local installation and keep its data."""
-    from runlane.embedded.shutdown import down as take_down
-    from runlane.logs import configure
+    from runlane.local.embedded.shutdown import down as take_down
+    from runlane.telemetry.logs import configure
 
     configure("console", "warning")
     stopped = asyncio.run(take_down(state or state_dir()))
@@ -65,7 +65,7 @@ def doctor(
 ) -> None:
     """Check servers, schema and settings. Exits with code 10 if a check fails."""
     from runlane.cli.doctor import STATUS_SYMBOLS, run_doctor
-    from runlane.doctor.results import CheckLevel, worst_level
+    from runlane.local.doctor.results import CheckLevel, worst_level
 
     checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
     if as_json:

@@ -17,8 +17,8 @@ from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, Reload
 from runlane.cli.output import note, print_json, print_result
 
 if TYPE_CHECKING:
-    from runlane.scanner.config import ContainerSettings
-    from runlane.scanner.containers.engine import ContainerEngine
+    from runlane.scanning.worker.config import ContainerSettings
+    from runlane.scanning.worker.containers.engine import ContainerEngine
     from runlane.settings import Settings
 
     Process = Callable[[Settings, asyncio.Event], Awaitable[None]]
@@ -52,7 +52,7 @@ def api() -> None:
 
 def gateway() -> None:
     """Run the gateway between scan workers and Temporal."""
-    from runlane.gateway.server import run_gateway
+    from runlane.processes.gateway.server import run_gateway
 
     _run("gateway", run_gateway)
 
@@ -71,7 +71,7 @@ def core() -> None:
 
 def results() -> None:
     """Run the Temporal worker that adds scan results to the inventory."""
-    from runlane.worker import run_results
+    from runlane.processes.temporal_workers import run_results
 
     _run("results", run_results)
 
@@ -86,8 +86,8 @@ def queue(
     reload: Reload = False,
 ) -> None:
     """Run the worker that executes background tasks, both Runlane's and your application's."""
-    from runlane.embedded.urls import adopt_running_stack
-    from runlane.queue_worker import run_queue_worker
+    from runlane.local.embedded.urls import adopt_running_stack
+    from runlane.processes.queue_worker import run_queue_worker
     from runlane.settings import Settings
 
     export_app_options(apps, app_dir, python, queues=queues, reload=reload)
@@ -119,7 +119,7 @@ def migrate(
     as_json: JsonFlag = False,
 ) -> None:
     """Apply pending database migrations."""
-    from runlane.db.migrate import head
+    from runlane.maintenance.migrate import head
 
     settings = _load()
     if check:
@@ -147,7 +147,7 @@ async def _check_schema(settings: "Settings") -> None:
     from runlane.cli.startup import require_database
     from runlane.core.errors import Unavailable
     from runlane.db.connection import open_pool
-    from runlane.db.migrate import require_current
+    from runlane.maintenance.migrate import require_current
 
     await require_database(settings, "database_system_url")
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
@@ -169,9 +169,9 @@ async def migrate_database(
     with the schema owner's database URL if the schema is outdated.
     """
     from runlane.cli.startup import require_database
+    from runlane.clients.storage import Storage
     from runlane.db.connection import open_pool
-    from runlane.db.migrate import is_at_head, seed_tools, upgrade
-    from runlane.storage import Storage
+    from runlane.maintenance.migrate import is_at_head, seed_tools, upgrade
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
@@ -188,7 +188,7 @@ async def migrate_database(
 
 
 async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
-    from runlane.worker import maintain_schedules, run_core
+    from runlane.processes.temporal_workers import maintain_schedules, run_core
 
     scheduling = asyncio.create_task(maintain_schedules(settings))
     try:
@@ -202,9 +202,9 @@ async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
 async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
     import socket
 
-    from runlane.scanner.config import ScanLimits, ScanSettings
-    from runlane.scanner.enrollment import JoinFailed
-    from runlane.scanner.worker import run_scan_worker
+    from runlane.scanning.worker.config import ScanLimits, ScanSettings
+    from runlane.scanning.worker.enrollment import JoinFailed
+    from runlane.scanning.worker.worker import run_scan_worker
 
     scan_settings = ScanSettings(
         api_url=settings.api_url,
@@ -230,7 +230,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
 
 
 def _container_settings(settings: "Settings") -> "ContainerSettings | None":
-    from runlane.scanner.config import ContainerSettings, parse_digests
+    from runlane.scanning.worker.config import ContainerSettings, parse_digests
 
     allowed = parse_digests(settings.container_allowed_images)
     if not allowed:
@@ -243,7 +243,7 @@ def _container_settings(settings: "Settings") -> "ContainerSettings | None":
 async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
     """Connect to the container engine, or warn and return None if it is unavailable."""
     from runlane.core.errors import Unavailable
-    from runlane.scanner.containers.engine import ContainerEngine
+    from runlane.scanning.worker.containers.engine import ContainerEngine
 
     try:
         return await ContainerEngine.open(settings.engine_url, settings.max_containers)
@@ -254,9 +254,9 @@ async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
 
 def _load(required: Collection[str] = ()) -> "Settings":
     from runlane.cli.startup import check_values
-    from runlane.events.redaction.scrub import use_redaction
-    from runlane.logs import configure
+    from runlane.core.redaction.scrub import use_redaction
     from runlane.settings import Settings, alias_conflicts, unknown_variables
+    from runlane.telemetry.logs import configure
 
     settings = Settings.load()
     use_redaction(settings.redaction)
@@ -330,6 +330,6 @@ async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
     """
     if not settings.database_system_url:
         return True
-    from runlane.db.migrate import wait_for_schema
+    from runlane.maintenance.migrate import wait_for_schema
 
     return await wait_for_schema(settings.database_system_url, stop)

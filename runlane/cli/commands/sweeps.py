@@ -138,8 +138,8 @@ def _format_interval(seconds: int) -> str:
 async def _temporal() -> "AsyncIterator[Client]":
     from temporalio.service import RPCError
 
-    from runlane import temporal
-    from runlane.embedded.urls import adopt_running_stack
+    from runlane.clients import temporal
+    from runlane.local.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
 
     adopt_running_stack(state_dir())

@@ -26,8 +26,8 @@ def verify(
     """
     import asyncio
 
-    from runlane.doctor.programs import TOOLSETS, Verdict, verify_programs
-    from runlane.logs import configure
+    from runlane.local.doctor.programs import TOOLSETS, Verdict, verify_programs
+    from runlane.telemetry.logs import configure
 
     if unknown := set(programs or ()) - set(TOOLSETS):
         raise CommandError(f"Unknown program {min(unknown)!r}. Use: {', '.join(TOOLSETS)}.", ExitCode.USAGE)

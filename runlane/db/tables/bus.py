@@ -30,7 +30,7 @@ outbox_batches = table(
     nullable("last_seq", sa.BigInteger),  # Bus position of the last event, assigned by the leading relay.
     required("size", sa.Integer, default="1"),  # The number of events.
     required("length", sa.Integer, default="0"),  # Characters of JSON in all events, or 0 if unknown.
-    # Set if `events` holds a single template. See runlane/bus/outbox_rows.py.
+    # Set if `events` holds a single template. See runlane/bridge/bus/outbox_rows.py.
     nullable("template_fields", ARRAY(sa.Text)),
     nullable("template_ids", ARRAY(sa.Uuid)),
     sa.PrimaryKeyConstraint("created_at", "id"),

@@ -17,7 +17,7 @@ from runlane.knowledge.pack import load_pack, normalize_product
 from runlane.knowledge.readers import CVE_ID, Json
 from runlane.knowledge.software import name_system
 from runlane.knowledge.versions import VersionRange
-from runlane.tools.products import Cpe, parse_cpe
+from runlane.scanning.tools.products import Cpe, parse_cpe
 
 _BOUNDS: Final = {
     "versionStartIncluding": ">=",

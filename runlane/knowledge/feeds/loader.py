@@ -17,11 +17,11 @@ from uuid import UUID
 
 from sqlalchemy import func, select
 
+from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, Forbidden
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.tables import advisories, feeds
-from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.knowledge import downloads, exposures, maintenance, readers
 from runlane.knowledge import operations as ops
 from runlane.knowledge.feeds import files, service

@@ -17,17 +17,18 @@ from uuid import UUID
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.core import names
 from runlane.core.errors import Refused
+from runlane.core.schedule_spec import MISSED_GRACE_S, FiringOutcome, Overlap, decide_firing
 from runlane.db import query
 from runlane.db.commands import CommandKind, enqueue_firing
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, schedule_firings, schedules
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.registry.automation.schedule_spec import MISSED_GRACE_S, FiringOutcome, Overlap, decide_firing
+from runlane.inventory.targets.selection import TargetSelection, source_from_selection
 from runlane.registry.automation.schedules import (
     LIVE_SCHEDULES,
     ScheduleRow,
@@ -38,7 +39,6 @@ from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.registry.targets.selection import TargetSelection, source_from_selection
 
 MAX_MISSED_PER_SWEEP: Final = 200
 """The most missed times that one sweep records per schedule.

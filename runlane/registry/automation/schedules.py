@@ -13,24 +13,24 @@ from uuid import UUID
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
 from runlane.core import names
 from runlane.core.errors import Forbidden, Invalid, NotFound
 from runlane.core.names import validate_resource_name
+from runlane.core.schedule_spec import ScheduleTiming, parse_timing, validate_spec
 from runlane.db import locks, query
 from runlane.db.commands import enqueue_schedule_sync
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
-from runlane.events import EVENT_CATALOG, Leaf, envelope
-from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing, validate_spec
+from runlane.inventory.targets.selection import find_missing_targets, pin_groups
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.profiles import with_profiles
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.targets.selection import find_missing_targets, pin_groups
 from runlane.workspaces.api_keys import Scope
 
 QUOTA: Final = Quota("schedule", schedules, 200)

@@ -13,20 +13,20 @@ from uuid import UUID
 
 from sqlalchemy import delete, select
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.automation import TriggerStopped
 from runlane.core import names
 from runlane.core.errors import Refused
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
-from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads.automation import TriggerStopped
+from runlane.inventory.targets.selection import TargetSource, in_group_sql
+from runlane.inventory.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.definitions.permission import check_permission
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
-from runlane.registry.definitions.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
-from runlane.registry.targets.selection import TargetSource, in_group_sql
 
 DEBOUNCE_S: Final = 30
 """The delay from the first event to the run. Events that arrive meanwhile join the same run."""

@@ -14,14 +14,14 @@ from uuid import UUID
 from sqlalchemy import and_, bindparam, literal, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import connectors, job_histories, run_steps, tools
-from runlane.tools.connectors import Connector, Manifest, read_manifest
+from runlane.scanning.tools.connectors import Connector, Manifest, read_manifest
 
 QUOTA: Final = Quota("connector", connectors, 200)
 

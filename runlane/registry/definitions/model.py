@@ -25,17 +25,17 @@ from pydantic import (
     model_validator,
 )
 
+from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
+from runlane.core.redaction.scrub import is_credential_name
 from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
-from runlane.events.policy import TRIGGER_EVENTS
-from runlane.events.redaction.scrub import is_credential_name
-from runlane.tools import TOOLS
-from runlane.tools.adapters import config_errors, option_schema
-from runlane.tools.adapters.options import COMMON, schema_errors
-from runlane.tools.connectors import Connector
-from runlane.tools.records import RecordSeverity
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters import config_errors, option_schema
+from runlane.scanning.tools.adapters.options import COMMON, schema_errors
+from runlane.scanning.tools.connectors import Connector
+from runlane.scanning.tools.records import RecordSeverity
 
 REQUEST: Final = "request"
 """The trigger name for a manual start. Every definition allows that, so it is accepted but not stored."""

@@ -9,8 +9,8 @@ from typing import Final
 
 from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import StepDefinition
-from runlane.tools.connectors.manifest import ConnectorNetwork
-from runlane.tools.intrusive import find_intrusive_options, find_unknown_headers
+from runlane.scanning.tools.connectors.manifest import ConnectorNetwork
+from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_headers
 from runlane.workspaces.api_keys import Scope
 
 _OPT_INS: Final = ("intrusive", "default_logins")

@@ -13,7 +13,7 @@ import orjson
 from sqlalchemy import delete, select, tuple_
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.offload import run_in_thread
@@ -31,8 +31,8 @@ from runlane.registry.definitions.model import (
     validate_options,
 )
 from runlane.registry.definitions.permission import check_permission
-from runlane.tools import TOOLS
-from runlane.tools.connectors import Connector
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.connectors import Connector
 
 QUOTA: Final = Quota("config_profile", config_profiles, 500)
 MAX_OPTIONS_BYTES: Final = 64 * 1024

@@ -13,15 +13,15 @@ from uuid import UUID
 
 from sqlalchemy import Interval, bindparam, or_, select, update
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext
+from runlane.bridge.events import EVENT_CATALOG
+from runlane.bridge.events.payloads.scanning import WorkerCredentialRotated
 from runlane.core import names
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import workers
-from runlane.events import EVENT_CATALOG
-from runlane.events.payloads.scanning import WorkerCredentialRotated
 from runlane.registry.fleet.service import (
     TokenGeneration,
     Worker,

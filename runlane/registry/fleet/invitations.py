@@ -16,7 +16,7 @@ from runlane.core.invitation_tokens import MAX_CA_LENGTH, InvitationToken
 from runlane.core.local_requests import is_loopback
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.registry.targets.networks import pin_network
+from runlane.inventory.targets.networks import pin_network
 from runlane.workspaces.api_keys import NewKey, Principal, Scope, create_key, lock_issuer
 
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")

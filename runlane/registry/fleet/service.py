@@ -23,9 +23,18 @@ from uuid import UUID
 from sqlalchemy import Update, bindparam, case, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bus.outbox import publish_best_effort
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.outbox import publish_best_effort
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.leaf import Leaf, PayloadT
+from runlane.bridge.events.payloads.scanning import (
+    WorkerJoined,
+    WorkerLeft,
+    WorkerNetworkConnected,
+    WorkerNetworkDisconnected,
+    WorkerRejected,
+)
 from runlane.core import names
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
@@ -33,18 +42,9 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.leaf import Leaf, PayloadT
-from runlane.events.payloads.scanning import (
-    WorkerJoined,
-    WorkerLeft,
-    WorkerNetworkConnected,
-    WorkerNetworkDisconnected,
-    WorkerRejected,
-)
+from runlane.inventory.targets.networks import pin_network_by_id
 from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.registry.targets.networks import pin_network_by_id
 from runlane.workspaces.api_keys import hash_secret
 from runlane.workspaces.issuers import revoke_workers
 

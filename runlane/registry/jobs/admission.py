@@ -20,27 +20,27 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
+from runlane.bridge.events.payloads.scanning import JobCreated
 from runlane.core import names
+from runlane.core.addresses import is_internal_only, parse_address
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
-from runlane.events.payloads.scanning import JobCreated
-from runlane.registry.definitions import trigger_queue
-from runlane.registry.definitions.trigger_queue import DiscoverySource
-from runlane.registry.inventory.assets import ensure_primary_assets
+from runlane.inventory import trigger_queue
+from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.jobs import port_jobs
 from runlane.registry.jobs.nmap_subjects import add_scanned_addresses, select_nmap_subjects
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
-from runlane.tools import TOOLS, Category, FanOut
-from runlane.tools.addresses import is_internal_only, parse_address
-from runlane.tools.harmless import may_send_to
-from runlane.tools.portlists import PRINTER_PORTS
-from runlane.tools.products import NON_WEB_SERVICES
-from runlane.tools.targets import TargetKind
+from runlane.scanning.tools import TOOLS, Category, FanOut
+from runlane.scanning.tools.harmless import may_send_to
+from runlane.scanning.tools.portlists import PRINTER_PORTS
+from runlane.scanning.tools.products import NON_WEB_SERVICES
+from runlane.scanning.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
 """The number of targets, assets or services that one transaction creates assets or jobs for."""

@@ -17,7 +17,9 @@ from uuid import UUID
 
 from sqlalchemy import bindparam, select
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
+from runlane.bridge.events.payloads.scanning import JobStarted
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Forbidden
@@ -26,10 +28,8 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
-from runlane.events.payloads.scanning import JobStarted
+from runlane.inventory.assets import list_known_names
 from runlane.registry.definitions import connectors
-from runlane.registry.inventory.assets import list_known_names
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.jobs.web_context import get_web_context
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
@@ -37,8 +37,8 @@ from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import JobCapacity
-from runlane.tools import Category, Toolset
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools import Category, Toolset
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.workspaces.secrets import decrypt_secrets
 
 

@@ -34,8 +34,8 @@ from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
-from runlane.tools import TOOLS, Toolset
-from runlane.tools.workloads import runs_sequentially
+from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.tools.workloads import runs_sequentially
 
 MAX_DUE_COUNT: Final = 10_000
 """Counting of due jobs stops here, because a larger backlog gets full-size batches anyway."""

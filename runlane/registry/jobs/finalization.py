@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.core.offload import run_in_thread
+from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.db import commands
 from runlane.db.connection import Connection, Record, encode_json
-from runlane.events.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, is_optional_sql, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
@@ -39,7 +39,7 @@ from runlane.registry.lifecycle.states import (
     JobVerb,
     decide_transition,
 )
-from runlane.tools.outcomes import JobReason, Outcome, parse_reason
+from runlane.scanning.tools.outcomes import JobReason, Outcome, parse_reason
 
 MAX_MERGE_FAILURES: Final = 3
 """Failed merges after which a job fails. Source: job registry specification, "Results" (three attempts)."""

@@ -11,13 +11,13 @@ from sqlalchemy import select
 from runlane.core import names
 from runlane.core.json_values import clean_text
 from runlane.core.offload import run_in_thread
+from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, jobs
-from runlane.events.redaction.scrub import scrub_text
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.tools.redaction import redact_urls
+from runlane.scanning.tools.redaction import redact_urls
 
 _MAX_PAYLOAD_BYTES: Final = 7_000
 """The maximum size of one notification. PostgreSQL limits a NOTIFY payload to less than 8,000 bytes."""

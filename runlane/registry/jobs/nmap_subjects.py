@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from runlane.db.connection import Connection, Record
-from runlane.tools.adapters.nmap_scripts import SERVICE_SCRIPTS
-from runlane.tools.harmless import LISTEN_ONLY_PORTS
-from runlane.tools.portlists import format_ports
+from runlane.scanning.tools.adapters.nmap_scripts import SERVICE_SCRIPTS
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
+from runlane.scanning.tools.portlists import format_ports
 
 _Subjects: TypeAlias = Sequence[Record | dict[str, Any]]
 

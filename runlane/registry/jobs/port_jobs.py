@@ -10,10 +10,10 @@ from typing import Any, Final, TypeAlias
 
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import job_targets_sql
+from runlane.inventory.targets.selection import in_group_sql
 from runlane.registry.policies import exclusions
-from runlane.registry.targets.selection import in_group_sql
-from runlane.tools.portlists import format_ports, parse_ports
-from runlane.tools.workloads import PORTS_PER_JOB
+from runlane.scanning.tools.portlists import format_ports, parse_ports
+from runlane.scanning.tools.workloads import PORTS_PER_JOB
 
 Subject: TypeAlias = dict[str, Any]
 """The columns of a job that is about to be created."""

@@ -15,21 +15,21 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.scanning import JobReleased
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import blackout_windows, workspaces
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.scanning import JobReleased
 from runlane.registry.fleet.presence import notify_workers
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, JobVerb
 from runlane.registry.policies import concurrency
 from runlane.registry.policies.blackout_windows import BlackoutPolicy
 from runlane.registry.policies.blackouts import OpenWindow, covers_sql, list_open_windows
-from runlane.tools import ProcessMode
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools import ProcessMode
+from runlane.scanning.tools.outcomes import Outcome
 
 CAUSE: Final = "blackout"
 """The `cause` attribute of the events of preempted jobs."""

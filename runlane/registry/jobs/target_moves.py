@@ -8,18 +8,18 @@ from uuid import UUID
 import asyncpg
 from sqlalchemy import update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found
 from runlane.db.tables import assets, jobs, targets
+from runlane.inventory.targets import overlaps
+from runlane.inventory.targets.networks import get_address_space
+from runlane.inventory.targets.service import NOT_FOUND_HINT, OPEN_RUNS, TargetRow, select_targets
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
-from runlane.registry.targets import overlaps
-from runlane.registry.targets.networks import get_address_space
-from runlane.registry.targets.service import NOT_FOUND_HINT, OPEN_RUNS, TargetRow, select_targets
-from runlane.tools.targets import (
+from runlane.scanning.tools.targets import (
     parse_target,
 )
 

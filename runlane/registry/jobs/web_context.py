@@ -5,7 +5,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.tools.paths import MAX_KNOWN_FINDINGS
+from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 
 _WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot", "nuclei"})
 

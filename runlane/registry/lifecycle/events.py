@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.scanning import JobCreated, JobSkipped
 from runlane.core import names
 from runlane.db.connection import Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.scanning import JobCreated, JobSkipped
 
 # Values of the `cause` attribute on per-job events that result from one action on many jobs.
 CAUSE_RUN: Final = "run"

@@ -11,9 +11,9 @@ from prometheus_client.core import GaugeMetricFamily
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
+from runlane.scanning.tools import Category, Toolset
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.telemetry.metrics import DURATION_BUCKETS_S
-from runlane.tools import Category, Toolset
-from runlane.tools.outcomes import Outcome
 
 RUN_DURATION: Final = (job_histories.c.closed_at - job_histories.c.created_at).label("duration")
 

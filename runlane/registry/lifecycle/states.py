@@ -11,7 +11,7 @@ from typing import Final
 from runlane.core.errors import ImpossibleTransition
 from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 
 
 class JobStatus(StrEnum):

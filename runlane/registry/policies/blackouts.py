@@ -15,7 +15,7 @@ from uuid import UUID
 from sqlalchemy import bindparam, delete, func, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query
@@ -23,6 +23,8 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import job_targets_sql
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import blackout_windows, job_histories, targets
+from runlane.inventory.targets.networks import pin_network
+from runlane.inventory.targets.selection import in_group_sql, pin_groups
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies.blackout_windows import (
     BlackoutPolicy,
@@ -31,8 +33,6 @@ from runlane.registry.policies.blackout_windows import (
     check_window,
     open_until,
 )
-from runlane.registry.targets.networks import pin_network
-from runlane.registry.targets.selection import in_group_sql, pin_groups
 
 QUOTA: Final = Quota("blackout", blackout_windows, 100)
 

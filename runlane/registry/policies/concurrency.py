@@ -18,7 +18,7 @@ from uuid import UUID
 from sqlalchemy import Uuid, delete, literal, or_, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query

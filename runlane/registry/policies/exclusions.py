@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
 from runlane.db.connection import Connection
 from runlane.db.containment import job_targets_sql
 from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
-from runlane.tools.exclusions import Exclusion, ExclusionKind
+from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 
 _RUN_EXCLUSIONS: Final = "job_histories run, jsonb_to_recordset(run.exclusions) AS x (kind text, value text)"
 

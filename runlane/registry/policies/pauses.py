@@ -14,7 +14,13 @@ from uuid import UUID
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
+from runlane.bridge.bus.audit import (
+    AuditAction,
+    AuditContext,
+    AuditEntry,
+    list_affected_workspaces,
+    record_audit,
+)
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import commands, query

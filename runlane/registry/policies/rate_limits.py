@@ -21,7 +21,7 @@ from uuid import UUID
 from sqlalchemy import delete, or_, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.rate import RateAllocator, RateBudget
@@ -29,13 +29,13 @@ from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import rates, targets
+from runlane.inventory.targets.networks import pin_network_by_id
 from runlane.registry.definitions.model import Definition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.policies import exclusions
-from runlane.registry.targets.networks import pin_network_by_id
-from runlane.tools import TOOLS, RateControl
-from runlane.tools.workloads import estimate_packets, job_timeout_s, required_rate
+from runlane.scanning.tools import TOOLS, RateControl
+from runlane.scanning.tools.workloads import estimate_packets, job_timeout_s, required_rate
 
 MAX_RATES: Final = 1_000
 """Rate limits per workspace. Every claim reads all of them."""

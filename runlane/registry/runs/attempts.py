@@ -12,7 +12,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_error_logs, job_results, workers
 from runlane.registry.runs.lookups import read_job
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,8 @@ from uuid import UUID
 
 from sqlalchemy import select, update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import commands, query
@@ -20,7 +21,6 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, operations, targets
-from runlane.events import Actor
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import OperationRow, cancel_jobs

@@ -17,8 +17,8 @@ from uuid import UUID
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
-from runlane.bus.audit import (
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import (
     AuditAction,
     AuditContext,
     AuditEntry,
@@ -26,13 +26,13 @@ from runlane.bus.audit import (
     build_audit_event,
     record_audit,
 )
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.automation import RunPayload, StepPayload
+from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_attempts, job_histories, operations, run_steps
-from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads.automation import RunPayload, StepPayload
-from runlane.events.payloads.scanning import JobCancelled
 from runlane.registry.fleet.presence import notify_workers, send_control_message
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
@@ -58,7 +58,7 @@ from runlane.registry.lifecycle.states import (
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import LockedRun, lock_run, lock_step, read_job
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""

@@ -15,14 +15,14 @@ from uuid import UUID
 from sqlalchemy import bindparam, delete, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
+from runlane.bridge.events.payloads.automation import ProjectRun
+from runlane.bridge.events.payloads.inventory import TargetScanPayload
 from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
-from runlane.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, TemplatedEvent, envelope
-from runlane.events.payloads.automation import ProjectRun
-from runlane.events.payloads.inventory import TargetScanPayload
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb

@@ -16,20 +16,26 @@ from uuid import UUID
 from sqlalchemy import delete, literal, or_, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
+from runlane.bridge.bus.audit import (
+    AuditAction,
+    AuditContext,
+    AuditEntry,
+    list_affected_workspaces,
+    record_audit,
+)
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, not_found, require_found
 from runlane.db.tables import exclusions
+from runlane.inventory.targets.networks import pin_network
+from runlane.inventory.targets.selection import find_missing_targets
 from runlane.registry.lifecycle.events import CAUSE_SCOPE
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.policies import exclusions as exclusion_policy
 from runlane.registry.runs import cancel
-from runlane.registry.targets.networks import pin_network
-from runlane.registry.targets.selection import find_missing_targets
-from runlane.tools.exclusions import ExclusionKind, parse_exclusion
+from runlane.scanning.tools.exclusions import ExclusionKind, parse_exclusion
 
 MAX_EXCLUSIONS: Final = 500
 """The maximum per workspace and for the platform. Every batch carries all applicable exclusions."""

@@ -21,8 +21,10 @@ from uuid import UUID, uuid5
 from sqlalchemy import func, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import Actor
 from runlane.core import names
+from runlane.core.addresses import is_allowed, parse_address
 from runlane.core.errors import TooLarge
 from runlane.core.offload import run_in_thread
 from runlane.db import query
@@ -30,8 +32,11 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches, job_attempts, job_histories, jobs, run_steps, workers
-from runlane.events import Actor
-from runlane.registry.inventory.events import asset_discovered
+from runlane.inventory.events import asset_discovered
+from runlane.inventory.targets.host_targets import find_host_targets, outermost_hosts
+from runlane.inventory.targets.networks import AddressSpace, get_address_space
+from runlane.inventory.targets.overlaps import lock_for_addition
+from runlane.inventory.targets.service import create_imported_targets
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.lifecycle.events import job_created_event
@@ -39,14 +44,9 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
-from runlane.registry.targets.host_targets import find_host_targets, outermost_hosts
-from runlane.registry.targets.networks import AddressSpace, get_address_space
-from runlane.registry.targets.overlaps import lock_for_addition
-from runlane.registry.targets.service import create_imported_targets
-from runlane.tools import TOOLS, Category
-from runlane.tools.addresses import is_allowed, parse_address
-from runlane.tools.outcomes import Outcome, add_rejection, sum_rejections
-from runlane.tools.scan_index import IndexEntry, ScanIndex
+from runlane.scanning.tools import TOOLS, Category
+from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
+from runlane.scanning.tools.scan_index import IndexEntry, ScanIndex
 
 MAX_HOSTS: Final = 10_000
 """Hosts per file. Subdomains count once per target."""

@@ -15,7 +15,7 @@ from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 
 RETRIED: Final = "retried"
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane.core.hosts import format_endpoint
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql
@@ -25,9 +26,8 @@ from runlane.registry.lifecycle.states import (
 from runlane.registry.policies.rate_limits import RATE_UNSUPPORTED
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
-from runlane.tools import Category
-from runlane.tools.hosts import format_endpoint
-from runlane.tools.outcomes import JobReason
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import JobReason
 
 MAX_SUBJECTS: Final = 20
 _FOUND_LATE: Final = "found_late"

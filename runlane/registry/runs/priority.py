@@ -12,7 +12,7 @@ from uuid import UUID
 
 from sqlalchemy import update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection

@@ -20,8 +20,10 @@ from uuid import UUID
 
 from sqlalchemy import select, update
 
-from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.scanning import JobRetried
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, NotFound
 from runlane.db import commands, query
@@ -29,8 +31,7 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_results, jobs, run_steps, run_targets, targets
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.scanning import JobRetried
+from runlane.inventory.targets.selection import source_from_run
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission
@@ -45,9 +46,8 @@ from runlane.registry.runs.start import (
     open_root_steps,
     write_run,
 )
-from runlane.registry.targets.selection import source_from_run
-from runlane.tools.exclusions import Exclusion, ExclusionKind
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
+from runlane.scanning.tools.outcomes import Outcome
 
 CAUSE: Final = "rerun"
 """The `jobs.cause` and `job_histories.trigger` of a rerun that a user requested."""

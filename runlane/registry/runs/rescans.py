@@ -12,25 +12,25 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import IMPORT_KIND
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
+from runlane.inventory import history
+from runlane.inventory.queries import get_finding
+from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.definitions.model import BUILTIN, Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.inventory import history
-from runlane.registry.inventory.queries import get_finding
-from runlane.registry.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.tools import TOOLS, Category, FanOut
-from runlane.tools.addresses import parse_address
-from runlane.tools.exclusions import Exclusion, ExclusionKind
-from runlane.tools.portlists import format_ports, parse_ports
+from runlane.scanning.tools import TOOLS, Category, FanOut
+from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
+from runlane.scanning.tools.portlists import format_ports, parse_ports
 
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200

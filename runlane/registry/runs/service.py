@@ -8,7 +8,9 @@ from uuid import UUID
 
 from sqlalchemy import and_, bindparam, select, update
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.bridge.events.payloads.automation import RunPayload, StepPayload
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import locks, query
@@ -16,9 +18,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import dispatches, job_histories, jobs, run_steps
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads.automation import RunPayload, StepPayload
-from runlane.registry.definitions import trigger_queue
+from runlane.inventory import trigger_queue
 from runlane.registry.jobs.finalization import list_slow_batches
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_SCOPE, job_skipped_event

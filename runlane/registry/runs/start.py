@@ -13,7 +13,7 @@ from uuid import UUID
 from sqlalchemy import select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import locks, query
@@ -21,6 +21,14 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, tools, workspaces
+from runlane.inventory.targets.selection import (
+    TargetSelection,
+    TargetSource,
+    find_groups,
+    find_missing_targets,
+    source_from_selection,
+)
+from runlane.inventory.targets.service import get_target_values
 from runlane.registry.definitions.model import BUILTIN, Definition
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.profiles import require_secrets, with_profiles
@@ -30,16 +38,8 @@ from runlane.registry.lifecycle.states import Priority, RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.runs.lookups import LockedRun, lock_run
-from runlane.registry.targets.selection import (
-    TargetSelection,
-    TargetSource,
-    find_groups,
-    find_missing_targets,
-    source_from_selection,
-)
-from runlane.registry.targets.service import get_target_values
-from runlane.tools.exclusions import Exclusion, infer_exclusion
-from runlane.tools.targets import MAX_RUN_ADDRESSES
+from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
+from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES
 
 NO_TARGET: Final = "run.no_target"
 MAX_TARGETS: Final = 100_000

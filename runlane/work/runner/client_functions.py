@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 from uuid import UUID
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.core.errors import Conflict
 from runlane.work import admin, queries
 from runlane.work.enqueue import enqueue

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import structlog
 
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events.payloads.work import WorkItemEmitted
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
-from runlane.events.payloads.work import WorkItemEmitted
 from runlane.work import events, triggers
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions

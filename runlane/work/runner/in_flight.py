@@ -11,7 +11,7 @@ from typing import Any, Final
 from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
-from runlane.events.redaction.scrub import scrub_excerpt
+from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.model import (
     AttemptFailure,

@@ -261,7 +261,7 @@ async def test_tool_options_are_validated_off_the_event_loop(
         threads.append(threading.current_thread())
         raise ValueError(text)
 
-    monkeypatch.setattr("runlane.tools.adapters.nuclei_templates.read_template", read_template)
+    monkeypatch.setattr("runlane.scanning.tools.adapters.nuclei_templates.read_template", read_template)
     response = await caller.http.request(method, path, json=body)
 
     assert response.status_code == 422
@@ -280,7 +280,7 @@ async def test_attribute_default_bomb_is_rejected(caller: Caller) -> None:
 @pytest.mark.parametrize(
     ("limit", "value", "message"),
     [
-        ("runlane.tools.scan_index.PARSE_CPU_LIMIT_S", 0.001, "more than 0.001 CPU seconds"),
+        ("runlane.scanning.tools.scan_index.PARSE_CPU_LIMIT_S", 0.001, "more than 0.001 CPU seconds"),
         ("runlane.registry.runs.imports.MAX_BATCH_BYTES", 1000, "1000 bytes per host"),
     ],
 )

@@ -14,17 +14,17 @@ from api.dependencies import Access
 from api.request_events import emits
 from api.schemas import ResponseModel
 from api.targets.routes import router
-from runlane.bus import outbox
-from runlane.bus.counters import MAX_EVENT_TYPES, PublishFailureCounter
-from runlane.bus.outbox import publish_best_effort
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.counters import MAX_EVENT_TYPES, PublishFailureCounter
+from runlane.bridge.bus.outbox import publish_best_effort
+from runlane.bridge.events import Envelope, envelope, sizes
+from runlane.bridge.events.catalog import EVENT_CATALOG
+from runlane.bridge.events.payloads.administration import AssetGroupPayload
+from runlane.bridge.events.payloads.scanning import WorkerRejected
+from runlane.bridge.events.sizes import MAX_DATA_BYTES
 from runlane.core import names
 from runlane.core.errors import Defect, TooLarge
 from runlane.db.connection import Pool
-from runlane.events import Envelope, envelope, sizes
-from runlane.events.catalog import EVENT_CATALOG
-from runlane.events.payloads.administration import AssetGroupPayload
-from runlane.events.payloads.scanning import WorkerRejected
-from runlane.events.sizes import MAX_DATA_BYTES
 from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.databases import Database

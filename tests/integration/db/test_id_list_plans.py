@@ -8,12 +8,11 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
+from runlane.inventory import assets, triage, trigger_queue
+from runlane.inventory.projects import membership
 from runlane.knowledge import truth
-from runlane.projects import membership
-from runlane.registry.definitions import trigger_queue
-from runlane.registry.inventory import assets, triage
 from runlane.registry.policies import rate_limits
 from tests.support.databases import Database
 from tests.support.factories import insert_workspace

@@ -6,16 +6,16 @@ from typing import Any, get_args
 import pytest
 
 from api.inventory import schemas as inventory_schemas
+from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
-from runlane.events.payloads.base import FindingSeverity
+from runlane.inventory.triage import FindingStatus
 from runlane.registry.fleet.service import WorkerStatus
-from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS
-from runlane.tools.outcomes import Outcome
-from runlane.tools.records import RecordSeverity
+from runlane.scanning.tools.outcomes import Outcome
+from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import ENDED, WorkStatus
 

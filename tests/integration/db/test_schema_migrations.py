@@ -20,10 +20,10 @@ from runlane.cli.startup import check_servers
 from runlane.core.errors import Invalid
 from runlane.db import tables
 from runlane.db.connection import Pool, open_connection
-from runlane.db.migrate import _config, is_at_head, upgrade
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.servers import check_postgres
-from runlane.embedded.supervisor import Stack
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.servers import check_postgres
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance.migrate import _config, is_at_head, upgrade
 from runlane.settings import Settings
 from tests.support.databases import Database, database_url
 

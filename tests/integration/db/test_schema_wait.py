@@ -16,7 +16,8 @@ from alembic.script import ScriptDirectory
 
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
-from runlane.db.migrate import (
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance.migrate import (
     SCHEMA_BEHIND_CODE,
     _config,
     head,
@@ -25,7 +26,6 @@ from runlane.db.migrate import (
     upgrade,
     wait_for_schema,
 )
-from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.databases import Database
 from tests.support.ports import free_port
@@ -140,7 +140,7 @@ async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Da
 
 async def test_previous_release_is_behind(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
     chain = ("next", *revisions())
-    monkeypatch.setattr("runlane.db.migrate.revisions", lambda: chain)
+    monkeypatch.setattr("runlane.maintenance.migrate.revisions", lambda: chain)
 
     async with pool.acquire() as conn:
         with pytest.raises(Unavailable, match=f"is {chain[1]}, but next is required"):

@@ -3,8 +3,8 @@
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.db.migrate import seed_tools
-from runlane.tools import TOOLS
+from runlane.maintenance.migrate import seed_tools
+from runlane.scanning.tools import TOOLS
 
 pytestmark = pytest.mark.integration
 

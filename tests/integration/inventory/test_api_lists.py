@@ -4,7 +4,7 @@ from uuid import uuid4
 
 import pytest
 
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import ORIGIN, finding

@@ -8,11 +8,11 @@ from uuid import UUID
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.scanning.tools import Category
 from runlane.settings import Settings
-from runlane.storage import Storage
-from runlane.tools import Category
 from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import MergeHarness, png

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from runlane.db import locks
 from runlane.db.connection import Pool
+from runlane.inventory.statistics import summaries
+from runlane.inventory.statistics.model import AffectedResources
 from runlane.registry.jobs import admission
-from runlane.statistics import summaries
-from runlane.statistics.model import AffectedResources
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.importer import Importer
 from tests.support.registry.merge_harness import MergeHarness, types

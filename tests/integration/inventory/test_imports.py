@@ -10,8 +10,8 @@ import pytest
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.db.migrate import seed_tools
-from runlane.projects.membership import AffectedAsset, apply_asset_changes
+from runlane.inventory.projects.membership import AffectedAsset, apply_asset_changes
+from runlane.maintenance.migrate import seed_tools
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.importer import PATH, Importer

@@ -5,7 +5,7 @@ import pytest
 from benchmarks.growth import count_buffers
 from runlane.db.connection import Pool, open_connection
 from runlane.db.pagination import PageRequest
-from runlane.registry.inventory.queries import InventoryFilter, list_findings
+from runlane.inventory.queries import InventoryFilter, list_findings
 from tests.support.databases import Database
 from tests.support.registry.merge_harness import MergeHarness
 

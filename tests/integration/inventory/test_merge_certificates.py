@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness, at
 
 pytestmark = pytest.mark.integration

@@ -9,10 +9,10 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Connection
-from runlane.registry.inventory.merge import merge
-from runlane.registry.inventory.observations import MergeJob
-from runlane.registry.inventory.subjects import lock_subjects
-from runlane.tools import Category
+from runlane.inventory.merge import merge
+from runlane.inventory.observations import MergeJob
+from runlane.inventory.subjects import lock_subjects
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import (
     TOOL_BY_CATEGORY,
     MergeHarness,

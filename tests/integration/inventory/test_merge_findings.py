@@ -5,11 +5,11 @@ from uuid import UUID
 
 import pytest
 
-from runlane.registry.inventory import triage
-from runlane.registry.inventory.observations import CHUNK_SIZE
-from runlane.tools import Category
-from runlane.tools.adapters.nuclei import read_finding
-from runlane.tools.records import Fields
+from runlane.inventory import triage
+from runlane.inventory.observations import CHUNK_SIZE
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.adapters.nuclei import read_finding
+from runlane.scanning.tools.records import Fields
 from tests.support.registry.merge_harness import MergeHarness, at, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
 from tests.support.scanner.scan_samples import nuclei_result

@@ -4,7 +4,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool
-from runlane.tools import Category, parse_records
+from runlane.scanning.tools import Category, parse_records
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration

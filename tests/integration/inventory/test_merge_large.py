@@ -7,9 +7,9 @@ from typing import overload
 
 import pytest
 
-from runlane.registry.inventory.merge import merge
-from runlane.tools import Category
-from runlane.tools.records import UrlRecord, digest
+from runlane.inventory.merge import merge
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.records import UrlRecord, digest
 from tests.support.registry.merge_harness import MergeHarness, discard_events
 from tests.support.scanner.scan_records import ORIGIN, finding
 

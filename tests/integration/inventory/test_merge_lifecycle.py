@@ -7,10 +7,10 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.registry.inventory import staleness
-from runlane.registry.inventory.assets import list_known_names
-from runlane.tools import Category
-from runlane.tools.outcomes import JobReason
+from runlane.inventory import staleness
+from runlane.inventory.assets import list_known_names
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import JobReason
 from tests.support.registry.merge_harness import START, MergeHarness, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from runlane.db.connection import Connection, Pool, open_connection
-from runlane.registry.inventory.merge import merge
-from runlane.tools import Category
+from runlane.inventory.merge import merge
+from runlane.scanning.tools import Category
 from tests.support.databases import Database
 from tests.support.registry.merge_harness import MergeHarness, discard_events
 from tests.support.scanner.scan_records import ORIGIN, finding

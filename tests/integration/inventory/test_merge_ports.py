@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness, at, types
 
 pytestmark = pytest.mark.integration

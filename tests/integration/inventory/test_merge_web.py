@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness, at, types
 
 pytestmark = pytest.mark.integration

@@ -18,18 +18,18 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.probes import banners, dnscheck, netcheck, portprobe, udpcheck, webcheck, webprobe
-from runlane.probes.job import ProbeResult
-from runlane.protocol import ClaimedJob
 from runlane.registry.runs.rescans import get_retest
-from runlane.scanner.batch import BatchSpec
-from runlane.scanner.children import Launcher
-from runlane.scanner.config import ScanLimits
-from runlane.scanner.programs import ProgramHost
-from runlane.scanner.tool_runners import create_program_batch
-from runlane.tools import TOOLS
-from runlane.tools.adapters import ADAPTERS
-from runlane.tools.checks import builtin_checks
+from runlane.scanning.probes import banners, dnscheck, netcheck, portprobe, udpcheck, webcheck, webprobe
+from runlane.scanning.probes.job import ProbeResult
+from runlane.scanning.protocol import ClaimedJob
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters import ADAPTERS
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.worker.batch import BatchSpec
+from runlane.scanning.worker.children import Launcher
+from runlane.scanning.worker.config import ScanLimits
+from runlane.scanning.worker.programs import ProgramHost
+from runlane.scanning.worker.tool_runners import create_program_batch
 from tests.support.ports import free_port
 from tests.support.registry.merge_harness import MergeHarness, at
 from tests.support.scanner import program_batches
@@ -454,7 +454,7 @@ async def test_only_a_real_fix_resolves_a_finding(
 
 SCAN_BEHIND_FIREWALL = """
 import asyncio, json, sys
-from runlane.probes import portprobe
+from runlane.scanning.probes import portprobe
 from tests.support.scanner.probe_servers import run_job
 target = {"host": sys.argv[1], "address": sys.argv[1]}
 _, done = asyncio.run(run_job(portprobe.run_job, target, ports="81-83", allow=[sys.argv[1]]))

@@ -2,10 +2,10 @@
 
 import pytest
 
-from runlane.registry.inventory.history import diff_run, get_attributes
-from runlane.tools import TOOLS
-from runlane.tools.adapters.httpx import read_response
-from runlane.tools.records import Fields
+from runlane.inventory.history import diff_run, get_attributes
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters.httpx import read_response
+from runlane.scanning.tools.records import Fields
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration

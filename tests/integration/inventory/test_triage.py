@@ -9,11 +9,11 @@ import pytest
 import pytest_asyncio
 
 from lanes.tasks import summaries
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool
-from runlane.events import Envelope
-from runlane.registry.inventory.triage import FindingStatus, update_findings
-from runlane.tools import Category
+from runlane.inventory.triage import FindingStatus, update_findings
+from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.cli import Terminal

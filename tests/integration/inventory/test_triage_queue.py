@@ -11,9 +11,9 @@ from uuid import UUID
 
 import pytest
 
-from runlane.registry.inventory import finding_groups, triage
-from runlane.registry.inventory.queries import InventoryFilter
-from runlane.tools import Category
+from runlane.inventory import finding_groups, triage
+from runlane.inventory.queries import InventoryFilter
+from runlane.scanning.tools import Category
 from runlane.workspaces.members import save_member
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal

@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.registry.jobs.web_context import get_web_context
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import ORIGIN, finding
 

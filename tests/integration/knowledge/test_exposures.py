@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.inventory.triage import FindingStatus, update_findings
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
-from runlane.registry.inventory.triage import FindingStatus, update_findings
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline

@@ -9,15 +9,15 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.cli.feed_sync import choose_sources
 from runlane.db.connection import Pool
+from runlane.inventory import counts, triage
+from runlane.inventory.statistics import summaries
 from runlane.knowledge import coverage
 from runlane.knowledge.feeds import files, loader, service
 from runlane.knowledge.feeds.model import Batch
 from runlane.maintenance.model import SweepPart
-from runlane.registry.inventory import counts, triage
-from runlane.statistics import summaries
 from runlane.work.functions import CallContext
 from runlane_sdk import TransientError
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver, reply

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.knowledge import downloads, maintenance, queries, service
 from runlane.knowledge.model import IngestMode, SourceRank
 from tests.support.bus.receivers import Reply, receiver

@@ -12,10 +12,10 @@ from redis.asyncio import Redis
 from lanes.consumer import base
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
-from runlane.bus.retries import CRASH_ERROR
+from runlane.bridge.bus.retries import CRASH_ERROR
+from runlane.bridge.events import BusEvent, Envelope
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import BusEvent, Envelope
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     audited,

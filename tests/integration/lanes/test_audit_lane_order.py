@@ -7,10 +7,10 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.consumer import base
+from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
+from runlane.bridge.events.payloads import inventory
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.events import EVENT_CATALOG, Actor, envelope
-from runlane.events.payloads import inventory
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     are_published,

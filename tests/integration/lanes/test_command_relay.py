@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from lanes.relays.commands import relay_once, run_command_relay
 from lanes.runner import supervise
-from runlane.bus.checkpoints import get_bus_status
+from runlane.bridge.bus.checkpoints import get_bus_status
 from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool

@@ -12,9 +12,9 @@ from redis.asyncio import Redis
 
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.projection import ProjectionSink
-from runlane.bus.dead_letters import DeadLetterStatus
+from runlane.bridge.bus.dead_letters import DeadLetterStatus
+from runlane.bridge.events import EVENT_POLICY, BusEvent
 from runlane.db.connection import Connection, Pool
-from runlane.events import EVENT_POLICY, BusEvent
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served

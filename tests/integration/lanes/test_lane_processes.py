@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 
 from lanes.consumer import base
 from lanes.consumer.base import MAX_ATTEMPTS
-from runlane.bus.retries import CRASH_ERROR
+from runlane.bridge.bus.retries import CRASH_ERROR
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings

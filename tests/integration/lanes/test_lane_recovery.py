@@ -11,13 +11,13 @@ from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedConsumer
 from lanes.relays.outbox import OutboxRelay
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bus import checkpoints, stream
-from runlane.bus.audit import AuditContext
+from runlane.alerts.notifications import rules
+from runlane.alerts.notifications.rules import NewRule
+from runlane.bridge.bus import checkpoints, stream
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Lane, Severity
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.events import Lane, Severity
-from runlane.notifications import rules
-from runlane.notifications.rules import NewRule
 from runlane.settings import Settings
 from tests.support.bus.crashing_lanes import SINKS, handle_and_die
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, respond_with

@@ -10,10 +10,10 @@ from redis.asyncio import Redis
 
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
-from runlane.bus.retries import FailureTracker
+from runlane.bridge.bus.retries import FailureTracker
+from runlane.bridge.events import BusEvent
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import BusEvent
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     audited,

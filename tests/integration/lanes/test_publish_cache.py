@@ -21,12 +21,12 @@ from lanes.consumer.unordered import UnorderedConsumer
 from lanes.publish_cache import PublishCache
 from lanes.relays.outbox import OutboxRelay
 from lanes.sinks.audit import AuditSink
-from runlane.bus import checkpoints, outbox, stream
+from runlane.bridge.bus import checkpoints, outbox, stream
+from runlane.bridge.events import BusEvent, Envelope
+from runlane.bridge.events.wire import decode
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.events import BusEvent, Envelope
-from runlane.events.wire import decode
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     CAP,

@@ -11,10 +11,10 @@ import pytest_asyncio
 
 from lanes.relays import outbox
 from lanes.relays.backpressure import READ_LIMIT
-from runlane.bus import outbox as bus_outbox
-from runlane.bus.outbox_rows import MAX_BATCH_EVENTS
+from runlane.bridge.bus import outbox as bus_outbox
+from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
+from runlane.bridge.events import BusEvent
 from runlane.db.connection import Connection, Pool
-from runlane.events import BusEvent
 from runlane.workspaces import service as workspace_service
 from tests.support.bus.event_bus import created, produce
 from tests.support.waiting import until

@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from lanes.relays import backpressure
 from lanes.relays.backpressure import MAX_LEAD, MIN_CAPACITY, READ_LIMIT
 from lanes.relays.outbox import PUBLISH_CHUNK_SIZE, OutboxRelay
-from runlane.bus import outbox, stream
+from runlane.bridge.bus import outbox, stream
 from runlane.db.connection import Connection, Pool
 from runlane.workspaces import service as workspace_service
 from tests.support.bus.event_bus import CAP, created, produce, sequences

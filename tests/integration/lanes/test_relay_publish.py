@@ -14,12 +14,12 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 from lanes.outages import is_transient
 from lanes.relays import outbox as relay_module
-from runlane.bus import outbox
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import Envelope
 from runlane.core import names
 from runlane.core.errors import UnknownEvent
 from runlane.db.connection import Pool, open_pool
-from runlane.embedded.supervisor import Stack
-from runlane.events import Envelope
+from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     are_published,

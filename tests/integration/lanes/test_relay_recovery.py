@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from runlane.bus.queries import count_unpublished
+from runlane.bridge.bus.queries import count_unpublished
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings

@@ -8,11 +8,11 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.relays import outbox
-from runlane.bus import leadership, stream
+from runlane.bridge.bus import leadership, stream
 from runlane.db.connection import Pool, open_connection
-from runlane.doctor.processes import check_relay
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.servers import check_redis
+from runlane.local.doctor.processes import check_relay
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.servers import check_redis
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     CAP,

@@ -12,9 +12,9 @@ from redis.asyncio import Redis
 from lanes.consumer import base, unordered
 from lanes.consumer.base import BATCH_SIZE, MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
+from runlane.bridge.events import BusEvent, Envelope
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import BusEvent, Envelope
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     audited,

@@ -13,13 +13,13 @@ from temporalio.service import RPCError
 from temporalio.testing import ActivityEnvironment
 
 from activities.sweeps import SweepPartInput
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.cli.errors import ExitCode
+from runlane.clients.storage import Storage, object_key
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.maintenance import invariants
 from runlane.maintenance.model import SweepCounts, SweepPart
-from runlane.storage import Storage, object_key
 from runlane.workspaces.api_keys import NewKey, create_key, revoke_key
 from runlane.workspaces.service import delete_workspace
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served

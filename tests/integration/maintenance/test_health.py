@@ -17,11 +17,11 @@ from runlane.core import names
 from runlane.core.tasks import StoppedDuringStartup
 from runlane.db.connection import Connection, Pool
 from runlane.db.watchdog import WatchedConnection
-from runlane.doctor import processes, servers
-from runlane.doctor.results import CheckLevel
-from runlane.queue_worker import run_queue_worker
+from runlane.local.doctor import processes, servers
+from runlane.local.doctor.results import CheckLevel
+from runlane.processes.queue_worker import run_queue_worker
+from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
-from runlane.worker import run_core, run_results
 from tests.support.api_harness import ApiHarness, open_api
 from tests.support.waiting import until
 

@@ -8,9 +8,9 @@ import pytest
 import pytest_asyncio
 from redis.asyncio import Redis
 
+from runlane.bridge.events import Lane
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import Lane
 from runlane.maintenance.invariants import INVARIANTS, check
 from tests.support.bus.outbox_edits import on_event_rows
 

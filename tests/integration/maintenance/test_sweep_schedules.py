@@ -22,12 +22,12 @@ from activities.sweeps import SweepActivities
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.temporal import check_sweeps
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.temporal import check_sweeps
 from runlane.maintenance.model import SWEEPS, Retention, SweepPart
 from runlane.maintenance.retention import build_prune_rules
+from runlane.processes.temporal_workers import RUNNER, maintain_schedules
 from runlane.settings import Settings
-from runlane.worker import RUNNER, maintain_schedules
 from tests.support.cli import run_cli
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.waiting import until

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.policies.blackout_windows import OneOffPeriod

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from activities.results import EndedBatch, FinalizeInput
-from runlane.bus.audit import AuditContext, StepIdentity
+from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.errors import Conflict
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding

@@ -12,12 +12,12 @@ import orjson
 import pytest
 from minio import Minio
 
+from runlane.clients.storage import object_key
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import object_key
 from tests.support.api_harness import open_api
 from tests.support.databases import Database
 from tests.support.registry.dispatched_run import RunShape, dispatched_run

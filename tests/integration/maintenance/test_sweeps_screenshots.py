@@ -8,9 +8,9 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.model import SweepPart
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness, screenshot
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_records import PORTS, URL

@@ -12,11 +12,11 @@ import pytest
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.cli.commands.processes import migrate_database
+from runlane.clients.storage import Storage
 from runlane.db.connection import open_connection, open_pool, workspace_transaction
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
 from runlane.settings import Settings
-from runlane.storage import Storage
 from tests.support.databases import execute_as_admin
 from tests.support.factories import insert_pending_run, insert_target, insert_workspace
 from tests.support.paths import ROOT

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 
 from runlane.cli.commands.processes import REQUIRED_SETTINGS
 from runlane.cli.startup import check_values
-from runlane.embedded import conda
+from runlane.local.embedded import conda
 from runlane.settings import Settings, variable
 from tests.support.paths import ROOT
 from tests.support.servers.daemons import require_program

@@ -9,10 +9,10 @@ import asyncpg
 import pytest
 
 from runlane.db.connection import SESSION_SETTINGS, Pool, open_connection, open_pool
-from runlane.db.migrate import upgrade
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.servers import check_postgres
-from runlane.embedded.supervisor import Stack
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.servers import check_postgres
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance.migrate import upgrade
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.databases import Database

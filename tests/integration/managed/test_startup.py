@@ -14,12 +14,12 @@ from runlane.cli import startup
 from runlane.cli.commands.processes import REQUIRED_SETTINGS, SHUTDOWN_TIMEOUT_S
 from runlane.core.errors import Invalid
 from runlane.core.tasks import StoppedDuringStartup
-from runlane.gateway.server import run_gateway
-from runlane.queue_worker import run_queue_worker
-from runlane.scanner import poller
-from runlane.scanner.credentials import CurrentToken
+from runlane.processes.gateway.server import run_gateway
+from runlane.processes.queue_worker import run_queue_worker
+from runlane.processes.temporal_workers import run_core, run_results
+from runlane.scanning.worker import poller
+from runlane.scanning.worker.credentials import CurrentToken
 from runlane.settings import Settings
-from runlane.worker import run_core, run_results
 from tests.support.databases import database_url
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.tls import Authority
@@ -96,7 +96,7 @@ async def test_closed_temporal_connection_is_retried_for_its_cause(
 ) -> None:
     errors = [RuntimeError('hyper::Error(Canceled, "connection closed")')] * closed
     connect = AsyncMock(side_effect=[*errors, RuntimeError('GoAway(b"", FRAME_SIZE_ERROR, Library)')])
-    monkeypatch.setattr("runlane.temporal.connect", connect)
+    monkeypatch.setattr("runlane.clients.temporal.connect", connect)
 
     if closed < startup.TEMPORAL_ATTEMPTS:
         assert "Use https://" in await rejection(settings, temporal_tls=False)

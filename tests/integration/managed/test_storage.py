@@ -11,10 +11,10 @@ import httpx2
 import pytest
 from pydantic import SecretStr
 
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.settings import Settings
-from runlane.storage import Storage
 from tests.support.ports import free_port
 from tests.support.servers.nginx import run_nginx, write_files
 

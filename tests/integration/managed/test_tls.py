@@ -11,16 +11,16 @@ from pydantic import SecretStr
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
-from runlane import temporal
 from runlane.cli import startup
+from runlane.clients import temporal
+from runlane.clients.storage import Storage
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.doctor.results import CheckLevel
-from runlane.doctor.servers import check_redis, check_s3
-from runlane.doctor.temporal import check_gateway
-from runlane.embedded.supervisor import Stack
+from runlane.local.doctor.results import CheckLevel
+from runlane.local.doctor.servers import check_redis, check_s3
+from runlane.local.doctor.temporal import check_gateway
+from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
-from runlane.storage import Storage
 from runlane_sdk.errors import ApiError
 from runlane_sdk.rest import RestClient
 from tests.support.api_keys import operator

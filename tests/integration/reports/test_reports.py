@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 from selectolax.lexbor import LexborHTMLParser
 
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import MergeHarness, at
@@ -263,7 +263,7 @@ async def test_oversized_results_fail_instead_of_being_truncated(
     run_id = await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
     monkeypatch.setattr("runlane.reports.model.MAX_ENTRIES", 1)
     monkeypatch.setattr("runlane.reports.model.MAX_HOSTS", 1)
-    monkeypatch.setattr("runlane.registry.inventory.history.MAX_CHANGES", 1)
+    monkeypatch.setattr("runlane.inventory.history.MAX_CHANGES", 1)
 
     assert_problem(await owner.http.get("/v1/report"), 422, "report.too_large")
     assert_problem(await owner.http.get(f"/v1/runs/{run_id}/diff"), 422, "diff.too_large")

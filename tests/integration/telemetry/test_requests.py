@@ -5,7 +5,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from lanes.relays.commands import relay_once
-from runlane import temporal
+from runlane.clients import temporal
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings

@@ -12,9 +12,9 @@ from temporalio.runtime import Runtime
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from runlane.db.connection import open_pool
+from runlane.processes.temporal_workers import monitor_worker
 from runlane.settings import Settings
 from runlane.telemetry import health, temporal_metrics
-from runlane.worker import monitor_worker
 from tests.support.metrics import metric_value
 from tests.support.waiting import until
 

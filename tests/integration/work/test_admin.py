@@ -9,11 +9,11 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Actor
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
-from runlane.events import Actor
 from runlane.settings import Settings
 from runlane.telemetry.metrics import render_metrics
 from runlane.work import queries as work_queries

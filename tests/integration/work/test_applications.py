@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
-from runlane.doctor.servers import check_work_queue
+from runlane.local.doctor.servers import check_work_queue
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Connection, Pool, open_pool
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.work.claims import PLANNER_SETTINGS, claim_items, time_until_due
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts

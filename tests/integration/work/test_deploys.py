@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.queue_worker import register_application, run_queue_worker
+from runlane.processes.queue_worker import register_application, run_queue_worker
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.runner.process import Program
@@ -165,7 +165,7 @@ async def test_worker_stops_if_its_name_is_taken_while_it_starts(
             await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program
 
-    monkeypatch.setattr("runlane.queue_worker.register_application", register_both)
+    monkeypatch.setattr("runlane.processes.queue_worker.register_application", register_both)
     with pytest.raises(Invalid, match="so 'shop' cannot define it"):
         await run_queue_worker(settings.model_copy(update=release(tmp_path, OLD)), asyncio.Event())
 

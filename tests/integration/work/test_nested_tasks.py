@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.queue_worker import build_functions
+from runlane.processes.queue_worker import build_functions
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane_sdk.round_trip import as_stored

@@ -10,7 +10,7 @@ import pytest_asyncio
 from benchmarks.growth import count_buffers
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
-from runlane.embedded.supervisor import Stack
+from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, sweeps
 from runlane.work import queries as work_queries

@@ -11,8 +11,8 @@ from uuid import UUID
 
 import pytest
 
+from runlane.bridge.events.catalog import EVENT_CATALOG
 from runlane.db.connection import Pool
-from runlane.events.catalog import EVENT_CATALOG
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, ReportOutcome, WorkClaimRequest
 from runlane_sdk.kinds import DEFAULT_LEASE

@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 
 from lanes.sinks.integrations import IntegrationsSink
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.settings import Settings
 from runlane.work import triggers
 from runlane.work.applications import mark_stopped, register_kinds

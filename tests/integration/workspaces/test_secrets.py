@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Unavailable

@@ -15,7 +15,7 @@ from lanes.consumer.sink import Sink
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.integrations import IntegrationsSink
 from lanes.sinks.notifications import NotificationSink
-from runlane.bus.stream import LaneReader
+from runlane.bridge.bus.stream import LaneReader
 from runlane.settings import Settings
 from tests.support.waiting import WAIT_S
 

@@ -17,22 +17,22 @@ from activities.deliveries import (
     SendRequest,
 )
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bus.audit import AuditContext
+from runlane.alerts.integrations import sender as integration_sender
+from runlane.alerts.integrations import service as integration_service
+from runlane.alerts.integrations.model import IntegrationKind
+from runlane.alerts.integrations.secrets import IntegrationRef
+from runlane.alerts.integrations.sender import DeliveryBatch
+from runlane.alerts.integrations.service import NewIntegration
+from runlane.alerts.integrations.transports.registry import build_transports
+from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
+from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.bridge.events.payloads.inventory import VulnerabilityDetected
+from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
-from runlane.events.payloads.base import FindingSeverity
-from runlane.events.payloads.inventory import VulnerabilityDetected
-from runlane.events.payloads.scanning import JobCancelled
-from runlane.integrations import sender as integration_sender
-from runlane.integrations import service as integration_service
-from runlane.integrations.model import IntegrationKind
-from runlane.integrations.secrets import IntegrationRef
-from runlane.integrations.sender import DeliveryBatch
-from runlane.integrations.service import NewIntegration
-from runlane.integrations.transports.registry import build_transports
-from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, sender
 

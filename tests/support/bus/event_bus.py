@@ -22,12 +22,12 @@ from lanes.consumer.sink import Sink
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import BackgroundTask, supervise
 from lanes.sinks.audit import AuditSink
-from runlane.bus import outbox
-from runlane.bus.queries import count_unpublished
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.queries import count_unpublished
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads import scanning
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import scanning
 from runlane.settings import Settings
 from tests.support.ports import free_port
 from tests.support.servers.sources import valkey_server

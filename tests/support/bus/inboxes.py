@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from uuid import UUID, uuid4
 
-from runlane.bus import outbox
+from runlane.alerts.notifications import service as notification_service
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, envelope
+from runlane.bridge.events.payloads import scanning
 from runlane.core import names
 from runlane.db.connection import Pool, Record
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope, envelope
-from runlane.events.payloads import scanning
-from runlane.notifications import service as notification_service
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from tests.support.bus.event_bus import produce

@@ -20,8 +20,8 @@ from lanes.consumer import base, unordered
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.runner import supervise
 from lanes.sinks.audit import AuditSink
+from runlane.bridge.events import BusEvent
 from runlane.db.connection import Connection
-from runlane.events import BusEvent
 from runlane.settings import Settings
 
 FAULT_MARKER = b"in the middle\n"

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from lanes.sinks.projection import ProjectionSink
 from lanes.tasks import summaries
-from runlane.bus import checkpoints
+from runlane.bridge.bus import checkpoints
+from runlane.bridge.events import BusEvent, Envelope
 from runlane.db.connection import Pool
-from runlane.events import BusEvent, Envelope
 
 
 async def project_events(pool: Pool, events: Sequence[Envelope]) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 import orjson
 from httpx2 import AsyncClient
 
-from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.ssrf_guard import open_client
+from runlane.clients.egress_policy import EgressPolicy
+from runlane.clients.ssrf_guard import open_client
 from tests.support.tcp import serve_tcp
 
 LOOPBACK = EgressPolicy(("127.0.0.0/8", "::1/128"))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from redis.exceptions import RedisError
 
-from runlane.bus import stream
+from runlane.bridge.bus import stream
 from tests.support.ports import free_port
 from tests.support.waiting import until
 

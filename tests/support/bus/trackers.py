@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from runlane.integrations.model import IntegrationKind
+from runlane.alerts.integrations.model import IntegrationKind
 from tests.support.bus.receivers import Received, Reply, reply
 
 TEAM = "0192d3a0-0000-7000-8000-0000000000aa"

@@ -11,14 +11,14 @@ from typing import Any, Final
 from uuid import UUID
 
 from activities.runs import CloseRunInput, RunActivities, StepRef
-from runlane.bus import audit_log, checkpoints, outbox
+from runlane.bridge.bus import audit_log, checkpoints, outbox
+from runlane.bridge.events import EVENT_POLICY
 from runlane.core import names
-from runlane.events import EVENT_POLICY
+from runlane.inventory.statistics.model import PROJECTED_EVENTS
 from runlane.registry.jobs.dispatch import DispatchRequest
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs.service import adopt_run
-from runlane.statistics.model import PROJECTED_EVENTS
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import add_key, notify, sequence_events

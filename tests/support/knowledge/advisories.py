@@ -12,7 +12,7 @@ import pytest
 from tests.support.paths import ROOT
 
 CVE: Final = "CVE-2099-1000"
-LAB_ADVISORIES: Final = ROOT / "runlane/lab/advisories"
+LAB_ADVISORIES: Final = ROOT / "runlane/local/lab/advisories"
 CORPUS: Final = ROOT.parent / "shared/data/advisories"
 
 

@@ -17,14 +17,14 @@ from uuid import UUID
 
 from pydantic import TypeAdapter
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.db.pagination import PageRequest
+from runlane.inventory.queries import FindingRow, InventoryFilter, list_findings
 from runlane.knowledge import exposures, handlers, patches, queries, service, worker
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.knowledge.model import ModelConfig
 from runlane.knowledge.session import Session, write_session
-from runlane.registry.inventory.queries import FindingRow, InventoryFilter, list_findings
 from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
+from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool, Record
-from runlane.events import Envelope
-from runlane.registry.inventory.merge import merge
-from runlane.registry.inventory.observations import MergeJob, MergeSummary
-from runlane.tools import Category, parse_records
-from runlane.tools import Record as ToolRecord
+from runlane.inventory.merge import merge
+from runlane.inventory.observations import MergeJob, MergeSummary
+from runlane.scanning.tools import Category, parse_records
+from runlane.scanning.tools import Record as ToolRecord
 from tests.support.factories import insert_target, insert_workspace
 
 START = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)

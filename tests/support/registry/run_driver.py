@@ -8,12 +8,12 @@ from uuid import UUID, uuid4
 from temporalio.testing import ActivityEnvironment
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import Dispatch, DispatchRequest, DispatchResult, next_batches
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.storage import Storage
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 

@@ -19,18 +19,18 @@ from activities.failures import RUN_FAILED
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from lanes.relays.commands import relay_once
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.commands import enqueue_start, nudge
 from runlane.db.connection import Pool
+from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.fleet.routing import recover_jobs
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.cancel import CancelResult, cancel_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.storage import Storage
-from runlane.worker import RUNNER
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, ToolFunction, enroll, serve
 from tests.support.waiting import WAIT_S, until
 from workflows.registration import WORKFLOWS

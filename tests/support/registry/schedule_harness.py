@@ -15,9 +15,9 @@ from lanes.relays.commands import relay_once
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
+from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.automation import firings
 from runlane.settings import Settings
-from runlane.worker import RUNNER
 from tests.support.api_harness import ApiHarness, Caller, open_api
 from workflows.schedule_firing import ScheduleFiringWorkflow
 

@@ -10,12 +10,12 @@ from temporalio.testing import ActivityEnvironment
 from activities.results import FinalizeInput, ResultActivities
 from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
 from lanes.relays.commands import relay_once
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import Storage
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 
-from runlane.probes import portprobe
+from runlane.scanning.probes import portprobe
 from tests.support.scanner.probe_servers import run_job
 
 ADDRESS = "127.24.0.1"

@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from runlane.probes.job import ProbeResult, RunJob, parse_job
+from runlane.scanning.probes.job import ProbeResult, RunJob, parse_job
 from tests.support.tcp import serve_tcp
 
 LOOPBACK = ["127.0.0.0/8", "::1/128"]

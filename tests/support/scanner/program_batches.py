@@ -8,15 +8,9 @@ from uuid import uuid4
 
 import orjson
 
-from runlane.protocol import AttemptResult, ClaimedJob
-from runlane.scanner.batch import BatchSpec, ToolBatch
-from runlane.scanner.config import ScanLimits
-from runlane.scanner.confinement import marked_processes
-from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
-from runlane.scanner.programs import ProgramHost
-from runlane.scanner.tool_runners import create_program_batch
-from runlane.tools import TOOLS
-from runlane.tools.adapters.adapter import (
+from runlane.scanning.protocol import AttemptResult, ClaimedJob
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
     KeyedRecord,
@@ -30,9 +24,15 @@ from runlane.tools.adapters.adapter import (
     ToolJob,
     ToolOutcome,
 )
-from runlane.tools.adapters.options import ToolOptions, integer
-from runlane.tools.adapters.projectdiscovery import read_object
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.tools.adapters.options import ToolOptions, integer
+from runlane.scanning.tools.adapters.projectdiscovery import read_object
+from runlane.scanning.tools.outcomes import Outcome
+from runlane.scanning.worker.batch import BatchSpec, ToolBatch
+from runlane.scanning.worker.config import ScanLimits
+from runlane.scanning.worker.confinement import marked_processes
+from runlane.scanning.worker.program_batches import PerJobBatch, SharedProcessBatch
+from runlane.scanning.worker.programs import ProgramHost
+from runlane.scanning.worker.tool_runners import create_program_batch
 from tests.support.waiting import WAIT_S
 
 

@@ -2,10 +2,10 @@
 
 import json
 
-from runlane.tools import Category, parse_records
-from runlane.tools.adapters import ADAPTERS
-from runlane.tools.adapters.adapter import Command, PerBatch, PerJob, RawRecord, ToolContext, ToolJob
-from runlane.tools.adapters.options import ToolOptions
+from runlane.scanning.tools import Category, parse_records
+from runlane.scanning.tools.adapters import ADAPTERS
+from runlane.scanning.tools.adapters.adapter import Command, PerBatch, PerJob, RawRecord, ToolContext, ToolJob
+from runlane.scanning.tools.adapters.options import ToolOptions
 
 APP_JOB = ToolJob(
     "j1",

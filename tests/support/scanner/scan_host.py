@@ -17,9 +17,9 @@ from temporalio import activity
 from temporalio.client import Client
 from temporalio.worker import Worker
 
+from runlane.clients.storage import Storage, object_key
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.protocol import BatchInput, BatchResult
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
 from runlane.registry.jobs.staging import (
     JobOutcome,
@@ -28,8 +28,8 @@ from runlane.registry.jobs.staging import (
     StagingResult,
     stage_results,
 )
-from runlane.storage import Storage, object_key
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.protocol import BatchInput, BatchResult
+from runlane.scanning.tools.outcomes import Outcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Sample records that scan tools report."""
 
-from runlane.tools import Category
+from runlane.scanning.tools import Category
 
 SCREENSHOT, PORTS = Category.SCREENSHOT, Category.PORTS_SCANNER
 URL = "http://app.lab.test:8080/"

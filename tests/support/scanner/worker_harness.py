@@ -15,13 +15,13 @@ import asyncpg
 from lanes.relays.commands import run_command_relay
 from lanes.runner import supervise
 from runlane.db.connection import Pool
-from runlane.gateway.server import run_gateway
+from runlane.processes.gateway.server import run_gateway
+from runlane.processes.temporal_workers import run_core, run_results
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.scanner.config import ScanLimits, ScanSettings
-from runlane.scanner.worker import run_scan_worker
+from runlane.scanning.worker.config import ScanLimits, ScanSettings
+from runlane.scanning.worker.worker import run_scan_worker
 from runlane.settings import Settings
-from runlane.worker import run_core, run_results
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import open_app, served
 from tests.support.factories import insert_workspace

@@ -10,11 +10,11 @@ import httpx2
 import orjson
 
 from runlane.core import names
-from runlane.protocol import AttemptResult, ClaimedBatch, HeartbeatRequest, JoinRequest, JoinResponse
-from runlane.scanner.client import WorkerApi
-from runlane.scanner.delivery import ResultSender
-from runlane.scanner.spool import BatchIdentity, ResultPackage, Spool, pack_results
-from runlane.tools.outcomes import Outcome
+from runlane.scanning.protocol import AttemptResult, ClaimedBatch, HeartbeatRequest, JoinRequest, JoinResponse
+from runlane.scanning.tools.outcomes import Outcome
+from runlane.scanning.worker.client import WorkerApi
+from runlane.scanning.worker.delivery import ResultSender
+from runlane.scanning.worker.spool import BatchIdentity, ResultPackage, Spool, pack_results
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S
 

@@ -22,12 +22,12 @@ import yaml
 
 from benchmarks.scan.estate import start_estate
 from benchmarks.scan.hosts import CACHE, Host, prepare_namespace
-from runlane.probes import netcheck, portprobe, udpcheck, webcheck, webprobe
-from runlane.probes.job import RunJob
+from runlane.scanning.probes import netcheck, portprobe, udpcheck, webcheck, webprobe
+from runlane.scanning.probes.job import RunJob
 from tests.support.scanner.probe_servers import run_job
 
 SERVERS: dict[str, dict[str, Any]] = yaml.load(
-    (Path(__file__).parents[2] / "integration/checks/servers.yaml").read_bytes(), yaml.CSafeLoader
+    (Path(__file__).parents[2] / "integration/scanning/checks/servers.yaml").read_bytes(), yaml.CSafeLoader
 )
 SEARCH_PATH = os.pathsep.join(
     map(str, ["/usr/sbin", "/usr/bin", *sorted(CACHE.glob("*/bin")), *sorted(CACHE.glob("extra/*/bin"))])

@@ -11,11 +11,11 @@ from pathlib import Path
 import asyncpg
 
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.embedded.postgres import SETTINGS
-from runlane.embedded.privileges import unprivileged_identity
-from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.supervisor import Stack
-from runlane.embedded.urls import EXTERNAL_VARIABLES
+from runlane.local.embedded.postgres import SETTINGS
+from runlane.local.embedded.privileges import unprivileged_identity
+from runlane.local.embedded.processes import ProcessSpec
+from runlane.local.embedded.supervisor import Stack
+from runlane.local.embedded.urls import EXTERNAL_VARIABLES
 from tests.support.link import Link
 from tests.support.servers.sources import postgres_bin
 from tests.support.waiting import until

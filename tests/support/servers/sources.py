@@ -7,10 +7,10 @@ from typing import Final
 
 import pytest
 
-from runlane.embedded import conda
-from runlane.embedded.binaries import from_variable, from_wheel_or_system
-from runlane.embedded.errors import StackError
-from runlane.embedded.selection import SOURCE_VARIABLE
+from runlane.local.embedded import conda
+from runlane.local.embedded.binaries import from_variable, from_wheel_or_system
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.selection import SOURCE_VARIABLE
 
 WHEELS: Final[Mapping[str, str]] = {SOURCE_VARIABLE: "wheels"}
 CONDA_FORGE: Final[Mapping[str, str]] = {SOURCE_VARIABLE: "conda-forge"}

@@ -11,7 +11,7 @@ from itertools import permutations
 from typing import Any, Final, Generic, TypeVar
 from uuid import UUID
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.work.admin import cancel_items, retry_items
 from runlane.work.claims import MAX_CLAIM_SIZE, claim_items

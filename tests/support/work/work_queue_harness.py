@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from runlane.bus.audit import AuditContext
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
 from runlane.work.admin import cancel_items, retry_item
 from runlane.work.claims import claim_items

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, encode_json
-from runlane.queue_worker import run_queue_worker
+from runlane.processes.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.work.functions import WorkerFunctions
 from runlane.work.model import NewItem

@@ -8,7 +8,7 @@ import pytest
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.console.step_graph import lay_out
 from api.runs.schemas import Step
-from runlane.tools.products import merge_labels, omit_binary
+from runlane.scanning.tools.products import merge_labels, omit_binary
 
 
 def test_steps_follow_their_dependencies_without_overlapping() -> None:

@@ -9,7 +9,7 @@ from runlane.cli.invitations import accept_invitation
 from runlane.cli.platform import _spec
 from runlane.core.errors import Invalid
 from runlane.core.invitation_tokens import InvitationToken
-from runlane.scanner.credentials import SavedCredential, save_credential
+from runlane.scanning.worker.credentials import SavedCredential, save_credential
 from runlane.settings import Settings
 
 TOKEN = InvitationToken(url="https://runlane.test", key="rl_one")

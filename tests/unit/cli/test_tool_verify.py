@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from runlane.doctor.programs import EXPECTATIONS
-from runlane.tools.adapters import ADAPTERS
+from runlane.local.doctor.programs import EXPECTATIONS
+from runlane.scanning.tools.adapters import ADAPTERS
 from tests.support.cli import run_cli
 from tests.support.scanner.fake_projectdiscovery import VERSION_LINES, install
 

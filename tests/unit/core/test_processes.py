@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from runlane.core.processes import read_mark
-from runlane.embedded.processes import ProcessSpec, adopt
-from runlane.embedded.state import ProcessRecord, find_by_argv
+from runlane.local.embedded.processes import ProcessSpec, adopt
+from runlane.local.embedded.state import ProcessRecord, find_by_argv
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.doctor.host import check_machine
-from runlane.doctor.results import CheckLevel
+from runlane.local.doctor.host import check_machine
+from runlane.local.doctor.results import CheckLevel
 from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
 from runlane.work.kinds import MAX_ATTEMPTS, AttemptLimits
 

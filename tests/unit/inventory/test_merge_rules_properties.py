@@ -10,8 +10,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Defect
-from runlane.registry.inventory.merge import MERGERS
-from runlane.registry.inventory.observations import (
+from runlane.inventory.merge import MERGERS
+from runlane.inventory.observations import (
     MergeJob,
     MergeTracker,
     Observation,
@@ -24,9 +24,9 @@ from runlane.registry.inventory.observations import (
     url_coverage,
     zone_coverage,
 )
-from runlane.tools import Category
-from runlane.tools.portlists import MalformedPorts, parse_ports
-from runlane.tools.records import PortRecord, UrlRecord
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.portlists import MalformedPorts, parse_ports
+from runlane.scanning.tools.records import PortRecord, UrlRecord
 from tests.support.registry.merge_harness import discard_events
 
 NIL = UUID(int=0)

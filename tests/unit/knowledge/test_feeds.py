@@ -15,8 +15,8 @@ from runlane.knowledge.matching import Statement, assess
 from runlane.knowledge.model import MalformedDocument
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.software import Fingerprint, identify
-from runlane.tools.adapters.nmap_xml import read_port
-from runlane.tools.records import parse_port_record
+from runlane.scanning.tools.adapters.nmap_xml import read_port
+from runlane.scanning.tools.records import parse_port_record
 from tests.support.knowledge.advisories import cpe, cve, debian, nvd, osv, tarred, ubuntu, zipped
 
 

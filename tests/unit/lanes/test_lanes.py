@@ -10,8 +10,8 @@ import pytest
 from lanes.consumer.entries import classify_entry
 from lanes.consumer.sink import Sink
 from lanes.runner import SINKS
-from runlane.bus.stream import StreamEntry
-from runlane.events import LEAVES, SUBSCRIPTIONS, Lane, is_subscribed
+from runlane.bridge.bus.stream import StreamEntry
+from runlane.bridge.events import LEAVES, SUBSCRIPTIONS, Lane, is_subscribed
 
 SPECIFIED_LANES = {"audit", "projection", "notifications", "integrations", "projects"}
 MODULES = {type(sink).__module__ for sink in SINKS}

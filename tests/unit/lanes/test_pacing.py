@@ -16,7 +16,7 @@ from lanes.relays.backpressure import (
     HoldReason,
     Pacer,
 )
-from runlane.bus.outbox import BusSnapshot
+from runlane.bridge.bus.outbox import BusSnapshot
 from tests.support.metrics import metric_value
 
 CAP = 100_000

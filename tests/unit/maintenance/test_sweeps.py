@@ -8,11 +8,11 @@ from uuid import UUID, uuid4
 import orjson
 import pytest
 
-from runlane.bus.audit_log import AuditEventRow, build_archive
+from runlane.bridge.bus.audit_log import AuditEventRow, build_archive
+from runlane.clients.storage import StoredObject, keys_older_than, object_key, parse_workspace_id
 from runlane.core.errors import Defect
 from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import StoredObject, keys_older_than, object_key, parse_workspace_id
 from workflows.sweep_schedules import build_schedule
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)

@@ -2,8 +2,8 @@
 
 import re
 
-from runlane.tools import TOOLS, Toolset
-from runlane.tools.adapters import ADAPTERS, required_programs
+from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.tools.adapters import ADAPTERS, required_programs
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/reference/tools.md").read_text()

@@ -12,7 +12,7 @@ from typer.main import get_group
 
 from runlane.cli import app, client, help  # noqa: A004
 from runlane.cli.errors import Cause
-from runlane.doctor.processes import WORKER_QUEUES
+from runlane.local.doctor.processes import WORKER_QUEUES
 
 ROOT = Path(__file__).parents[3]
 FOLDERS = "activities api benchmarks connectors deploy docs examples lanes runlane sdk workflows"
@@ -28,7 +28,7 @@ COMPUTED = {
     "runlane/cli/commands/members.py": ["member", "permission-group"],
     "runlane/cli/help.py": help.EXAMPLES,
     "runlane/cli/scan.py": ["scan"],
-    "runlane/doctor/processes.py": WORKER_QUEUES,
+    "runlane/local/doctor/processes.py": WORKER_QUEUES,
     "runlane/registry/runs/bulk.py": ["run", "target"],
 }
 """The values that a file inserts as a command's name. Any other computed name fails the test."""

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from runlane.lab.listeners import Serve, TcpServer
-from runlane.probes.egress import Egress
-from runlane.probes.job import ProbeOptions
-from runlane.probes.proxy import EgressProxy
+from runlane.local.lab.listeners import Serve, TcpServer
+from runlane.scanning.probes.egress import Egress
+from runlane.scanning.probes.job import ProbeOptions
+from runlane.scanning.probes.proxy import EgressProxy
 from runlane.telemetry.server import serve_metrics
 from tests.support.link import Link
 from tests.support.ports import free_port

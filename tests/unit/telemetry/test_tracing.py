@@ -15,7 +15,8 @@ ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318"}
 
 WITHOUT_TRACING = """
 import asyncio, sys
-import lanes.runner, runlane.gateway.server, runlane.queue_worker, runlane.scanner.worker
+import lanes.runner, runlane.processes.gateway.server, runlane.processes.queue_worker
+import runlane.scanning.worker.worker
 from runlane.core import tracing
 from runlane.telemetry import process
 

@@ -1,0 +1,1 @@
+"""Alerts: the wording of events, and their delivery to people and to other systems."""

@@ -1,0 +1,429 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The queue of deliveries for integrations.
+
+A delivery carries either one event or a digest. The integration's row is locked while deliveries are added.
+During that time, the integration cannot be disabled and its digests are not sent.
+
+Each integration has one Temporal workflow that sends its deliveries. The workflow's next start time is stored
+in `integrations.wakeup_at`. Adding a delivery that is due sooner makes that time earlier. A running workflow
+schedules its own next start before it ends. It holds the row lock while doing so, and therefore cannot miss a
+new delivery.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache, cached_property
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import update
+
+from runlane.alerts.integrations.model import (
+    CHAT_KINDS,
+    DeliveryState,
+    IntegrationKind,
+    get_delivery_severity,
+    is_selected,
+    may_close_ticket,
+)
+from runlane.alerts.messages.model import DigestEntry
+from runlane.alerts.messages.service import load_entries, merge_entries_sql
+from runlane.bridge.events import BusEvent, Severity
+from runlane.bridge.events.digests import (
+    DIGEST_WINDOW,
+    SEVERITY_ORDER,
+    count_individual,
+    is_always_individual,
+    severities_from,
+)
+from runlane.bridge.events.outbound import outbound_body
+from runlane.core import names
+from runlane.db import query
+from runlane.db.commands import CommandKind
+from runlane.db.connection import Connection, encode_json
+from runlane.db.tables import deliveries, integrations
+
+OVERDUE_AFTER: Final = timedelta(minutes=1)
+"""A delivery that has been due for this long is assumed to have lost its sender."""
+
+DIGEST_MARGIN: Final = timedelta(seconds=5)
+"""The delay between the end of a digest's window and its delivery."""
+
+MAX_ROWS_PER_BATCH: Final = 2_000
+"""The most deliveries that the lane creates in one transaction."""
+
+MAX_DATA_PER_BATCH: Final = 2_000_000
+"""The most event data that the lane turns into deliveries in one transaction, in characters of JSON."""
+
+DISABLED_REASON: Final = "The integration was disabled."
+
+
+class OutboundEvent:
+    """An event to send to integrations. `is_bulk` is true if one user action caused many such events."""
+
+    def __init__(self, event: BusEvent) -> None:
+        envelope = self.envelope = event.envelope
+        self._event = event
+        self.workspace_id = envelope.workspace_id
+        self.event_id = envelope.id
+        self.type = envelope.type
+        self.subject = envelope.subject
+        self.sequence = event.sequence
+        self.time = event.time
+        self.severity = get_delivery_severity(envelope.type, envelope.data)
+        self.is_bulk = "cause" in envelope.attributes
+
+    @cached_property
+    def run_id(self) -> UUID | None:
+        try:
+            return UUID(str(self.envelope.data["run_id"]))
+        except (KeyError, ValueError):
+            return None
+
+    @cached_property
+    def body(self) -> str:
+        return encode_json(outbound_body(self._event))
+
+
+@dataclass(frozen=True, slots=True)
+class Subscriber:
+    """An integration that may receive events, with its event filter and status."""
+
+    id: UUID
+    workspace_id: UUID
+    kind: IntegrationKind
+    events: list[str]
+    min_severity: Severity
+    status: str
+    version: int
+    created_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class _Draft:
+    """A message that becomes one row of the `deliveries` table per subscriber.
+
+    `digest` and `due_at` are set only for a summary of several events, which is sent after a delay.
+    """
+
+    subscribers: list[Subscriber]
+    events: list[OutboundEvent]
+    digest: str | None = None
+    due_at: datetime | None = None
+
+
+_LOCK_SUBSCRIBERS: Final = """
+SELECT id, workspace_id, kind, events, min_severity, status, version, created_at FROM integrations
+WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
+ORDER BY id FOR NO KEY UPDATE
+"""
+
+_COUNT_SUBSCRIBERS: Final = """
+SELECT workspace_id, count(*) FROM integrations
+WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_id
+"""
+
+_SUBSCRIPTION_STARTS: Final = """
+SELECT workspace_id, min(created_at) FROM integrations
+WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_id
+"""
+
+_COUNT_IN_WINDOWS: Final = """
+INSERT INTO delivery_windows AS w (workspace_id, integration_id, type, run_id, events, started_at)
+SELECT *, clock_timestamp() FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::uuid[], $5::int[])
+ON CONFLICT (workspace_id, integration_id, type, run_id) DO UPDATE SET
+  started_at = CASE WHEN w.started_at > excluded.started_at - $6::interval THEN w.started_at
+                  ELSE excluded.started_at END,
+  events = excluded.events + CASE WHEN w.started_at > excluded.started_at - $6::interval THEN
+  w.events ELSE 0 END
+RETURNING workspace_id, integration_id, type, run_id, started_at, events
+"""
+
+# LATERAL forces one unique-index lookup per pair. A plain join could read each integration's whole log.
+EXISTING_DELIVERIES: Final = """
+SELECT i.id AS integration_id, e.id AS event_id
+FROM unnest($1::uuid[]) AS i (id) CROSS JOIN unnest($2::uuid[]) AS e (id)
+CROSS JOIN LATERAL (
+  SELECT FROM deliveries d WHERE d.integration_id = i.id AND d.event_id = e.id LIMIT 1) AS known
+"""
+
+_LEVELS: Final = ", ".join(f"'{severity}'" for severity in SEVERITY_ORDER)
+
+# A message is sent and parsed once, however many integrations receive it.
+_INSERT: Final = """
+INSERT INTO deliveries
+  (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events, due_at,
+   entries, state, ended_at, error)
+SELECT r.workspace_id, i.id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body,
+  r.digest, r.events, coalesce(r.due_at, clock_timestamp()), r.entries,
+  CASE WHEN i.is_disabled THEN 'skipped' ELSE 'pending' END,
+  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $14::text END
+FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[],
+            $8::text[]::jsonb[], $9::text[], $10::int[], $11::timestamptz[], $12::text[]::jsonb[])
+  AS r (workspace_id, integration_ids, event_id, type, severity, subject, sequence, body, digest, events,
+        due_at, entries)
+CROSS JOIN LATERAL (
+  SELECT id, id = ANY($13::uuid[]) AS is_disabled
+  FROM unnest(string_to_array(r.integration_ids, ',')::uuid[]) AS id) AS i
+"""
+
+_INSERT_INDIVIDUAL: Final = f"{_INSERT} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
+
+_UPSERT_DIGESTS: Final = f"""
+{_INSERT}
+ON CONFLICT (integration_id, digest) WHERE digest IS NOT NULL AND replay = 0
+DO UPDATE SET
+  events = deliveries.events + excluded.events,
+  entries = {merge_entries_sql("deliveries.entries", "excluded.entries")},
+  (severity, subject, body) = (
+    SELECT each.severity, each.subject, each.body
+    FROM (VALUES (0, deliveries.severity, deliveries.subject, deliveries.body),
+                 (1, excluded.severity, excluded.subject, excluded.body))
+      AS each (ordinal, severity, subject, body)
+    ORDER BY array_position(ARRAY[{_LEVELS}], each.severity) DESC, each.ordinal LIMIT 1)
+"""
+
+
+async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UUID]) -> dict[UUID, datetime]:
+    """Return the creation time of each workspace's oldest integration, keyed by workspace id.
+
+    Events from before that time do not need to be delivered. Workspaces without integrations are omitted.
+    """
+    return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
+
+
+async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
+    """Return how many events, from the start of `events`, to turn into deliveries in one transaction."""
+    workspace_ids = list({event.envelope.workspace_id for event in events})
+    counts = {row[0]: row[1] for row in await conn.fetch(_COUNT_SUBSCRIBERS, workspace_ids)}
+    rows = length = 0
+    for index, event in enumerate(events):
+        if count := counts.get(event.envelope.workspace_id):
+            rows += count
+            length += len(encode_json(event.envelope.data))
+            if rows > MAX_ROWS_PER_BATCH or length > MAX_DATA_PER_BATCH:
+                return max(1, index)
+    return len(events)
+
+
+async def _lock_subscribers(
+    conn: Connection, events: Sequence[OutboundEvent]
+) -> dict[OutboundEvent, list[Subscriber]]:
+    """Return the integrations that receive each event. Events that none receives are omitted."""
+    workspace_ids = list({event.workspace_id for event in events})
+    subscribers = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
+
+    @cache
+    def select(workspace_id: UUID, event_type: str, severity: Severity) -> list[Subscriber]:
+        return [
+            each
+            for each in subscribers
+            if each.workspace_id == workspace_id
+            and (severity in severities_from(each.min_severity) or may_close_ticket(each.kind, event_type))
+            and is_selected(each.kind, each.events, event_type)
+        ]
+
+    matches = {}
+    for event in events:
+        selected = select(event.workspace_id, event.type, event.severity)
+        if found := [each for each in selected if each.created_at <= event.time]:
+            matches[event] = found
+    return matches
+
+
+async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
+    """For each event, queue one delivery per integration that subscribes to the event.
+
+    This also schedules the Temporal workflows that send the messages.
+
+    For a chat, many similar events are combined into one digest. The digest has the id of the first of these
+    events, has the title of the most severe one, and lists the worst findings.
+    """
+    matches = await _lock_subscribers(conn, events)
+    if not matches:
+        return
+    matched = {each.id: each for found in matches.values() for each in found}
+    disabled = [each.id for each in matched.values() if each.status != "active"]
+    windows = await _assign_digest_windows(conn, matches)
+    existing = set()
+    if windows:
+        ids = map(set, zip(*windows, strict=True))
+        existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, *ids)))
+    individual = []
+    digests: dict[tuple[UUID, str], _Draft] = {}
+    for event, subscribers in matches.items():
+        if direct := [each for each in subscribers if (each.id, event.event_id) not in windows]:
+            individual.append(_to_values(_Draft(direct, [event])))
+        for subscriber in subscribers:
+            pair = (subscriber.id, event.event_id)
+            if (started_at := windows.get(pair)) and pair not in existing:
+                # The version keeps new events out of a digest that was skipped by disabling.
+                key = f"{event.type}/{event.run_id}/{started_at.isoformat()}/{subscriber.version}"
+                empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
+                digests.setdefault((subscriber.id, key), empty).events.append(event)
+    entries = await load_entries(conn, [[e.envelope for e in each.events] for each in digests.values()])
+    combined = list(map(_to_values, digests.values(), entries))
+    for statement, rows in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, combined)):
+        if rows:
+            await conn.execute(statement, *zip(*rows, strict=True), disabled, DISABLED_REASON)
+    await schedule_senders(conn, sorted(matched))
+
+
+async def skip_pending_deliveries(
+    conn: Connection, integration_id: UUID, reason: str = DISABLED_REASON
+) -> None:
+    """Mark an integration's pending deliveries as skipped, so that they are not sent."""
+    # Uses the index deliveries_pending.
+    statement = (
+        update(deliveries)
+        .where(deliveries.c.integration_id == integration_id, deliveries.c.state == query.inline("pending"))
+        .values(state=DeliveryState.SKIPPED, ended_at=query.clock_timestamp(), error=reason)
+    )
+    await query.execute(conn, statement)
+
+
+# When each active integration in $1 can next send. An ordered integration waits for its first delivery. Test
+# deliveries (sequence 0) ignore `held_until`. Indexes: `deliveries_pending`, `deliveries_ordered`.
+_NEXT_DUE: Final = """
+held AS (
+  SELECT id, workspace_id, is_ordered, paused_until, held_until, wakeup_at,
+    (SELECT t.due_at FROM deliveries t
+     WHERE t.integration_id = i.id AND t.state = 'pending' AND t.sequence = 0
+     ORDER BY t.id LIMIT 1) AS test_at
+  FROM integrations i
+  WHERE id = ANY($1::uuid[]) AND status = 'active' AND deleted_at IS NULL
+  ORDER BY id {lock}
+), waiting AS (
+  SELECT h.id, h.workspace_id, h.wakeup_at,
+    greatest(least(greatest(first.due_at, h.held_until), h.test_at), h.paused_until) AS due_at
+  FROM held h CROSS JOIN LATERAL (
+    (SELECT d.due_at FROM deliveries d
+     WHERE h.is_ordered AND d.integration_id = h.id AND d.state = 'pending'
+     ORDER BY d.sequence, d.id LIMIT 1)
+    UNION ALL
+    (SELECT d.due_at FROM deliveries d
+     WHERE NOT h.is_ordered AND d.integration_id = h.id AND d.state = 'pending'
+     ORDER BY d.due_at LIMIT 1)
+  ) AS first
+)
+"""
+
+_FIND_IDLE: Final = f"""
+WITH {_NEXT_DUE.format(lock="")}
+SELECT id FROM held EXCEPT SELECT id FROM waiting WHERE due_at <= clock_timestamp()
+"""
+
+_SCHEDULE_SENDERS: Final = f"""
+WITH {_NEXT_DUE.format(lock="FOR NO KEY UPDATE")}, called AS (
+  UPDATE integrations i SET wakeup_at = w.due_at FROM waiting w
+  WHERE i.id = w.id AND (w.wakeup_at IS NULL OR w.wakeup_at > w.due_at)
+  RETURNING i.workspace_id, i.id, w.due_at
+), written AS (
+  INSERT INTO commands (workspace_id, kind, workflow_id, due_at)
+  SELECT workspace_id, '{CommandKind.DELIVER}', '{names.DELIVER_PREFIX}' || id, due_at FROM called
+  RETURNING 1
+)
+SELECT count(*)::int, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
+"""
+
+_OVERDUE: Final = """
+SELECT i.id FROM integrations i
+WHERE i.id > $1 AND i.status = 'active' AND i.deleted_at IS NULL
+  AND coalesce(greatest(i.paused_until, i.held_until) < clock_timestamp() - $3::interval, true)
+  AND EXISTS (SELECT FROM deliveries d WHERE d.integration_id = i.id AND d.state = 'pending'
+              AND d.due_at < clock_timestamp() - $3::interval)
+ORDER BY i.id LIMIT $2
+"""
+
+
+async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> None:
+    """Schedule each integration's Temporal workflow to start when a delivery is next due.
+
+    Call this in the transaction that inserts the deliveries. Idempotent.
+    """
+    await conn.execute(_SCHEDULE_SENDERS, list(integration_ids))
+
+
+async def release_sender(conn: Connection, integration_id: UUID) -> None:
+    """Record that an integration's Temporal workflow has stopped sending deliveries.
+
+    If deliveries remain, the workflow is scheduled to start again when the next one is due. Idempotent.
+    """
+    await query.execute(conn, update(integrations).filter_by(id=integration_id).values(wakeup_at=None))
+    await schedule_senders(conn, [integration_id])
+
+
+async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
+    """Filter `integration_ids` to the integrations that are active but have no delivery to send now."""
+    return await query.fetch_values(conn, _FIND_IDLE, list(integration_ids))
+
+
+async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return the ids of up to `limit` integrations whose deliveries are overdue.
+
+    For pagination, only ids greater than `after` are returned.
+    """
+    return await query.fetch_values(conn, _OVERDUE, after, limit, OVERDUE_AFTER)
+
+
+async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
+    """Request a new start of the Temporal workflows that send these integrations' overdue deliveries.
+
+    Returns `integration_ids` unchanged. Idempotent.
+    """
+    clear = update(integrations).where(
+        query.any_of(integrations.c.id, integration_ids),
+        integrations.c.wakeup_at < query.clock_timestamp() - OVERDUE_AFTER,
+    )
+    await query.execute(conn, clear.values(wakeup_at=None))
+    await schedule_senders(conn, integration_ids)
+    return list(integration_ids)
+
+
+async def _assign_digest_windows(
+    conn: Connection, matches: Mapping[OutboundEvent, Sequence[Subscriber]]
+) -> dict[tuple[UUID, UUID], datetime]:
+    """Decide which events to combine into digests instead of sending them one by one.
+
+    The events of one type and run that a chat receives are counted in fixed time windows. Once a window has
+    too many events, further ones go into its digest, like all events from bulk actions.
+
+    Returns:
+        `{(integration id, event id): start of its time window}` for the events that go into a digest.
+    """
+    groups: dict[tuple[UUID, UUID, str, UUID | None], list[OutboundEvent]] = {}
+    for event, subscribers in matches.items():
+        for each in subscribers:
+            if each.kind in CHAT_KINDS and not is_always_individual(event.type, event.envelope.data):
+                groups.setdefault((event.workspace_id, each.id, event.type, event.run_id), []).append(event)
+    if not groups:
+        return {}
+    sizes = [len(group) for group in groups.values()]
+    rows = await conn.fetch(_COUNT_IN_WINDOWS, *zip(*groups, strict=True), sizes, DIGEST_WINDOW)
+    windows = {}
+    for workspace_id, integration_id, event_type, run_id, started_at, total in rows:
+        group = groups[workspace_id, integration_id, event_type, run_id]
+        for recent, event in enumerate(group, total - len(group)):
+            if not count_individual(1, recent, is_bulk=event.is_bulk):
+                windows[integration_id, event.event_id] = started_at
+    return windows
+
+
+def _to_values(draft: _Draft, entries: Sequence[DigestEntry] = ()) -> tuple[object, ...]:
+    first = draft.events[0]
+    most_severe = max(draft.events, key=lambda event: SEVERITY_ORDER.index(event.severity))
+    return (
+        first.workspace_id,
+        ",".join(str(each.id) for each in draft.subscribers),
+        first.event_id,
+        first.type,
+        most_severe.severity,
+        most_severe.subject,
+        first.sequence,
+        most_severe.body,
+        draft.digest,
+        len(draft.events),
+        draft.due_at,
+        encode_json(entries),
+    )

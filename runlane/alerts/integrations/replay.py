@@ -1,0 +1,338 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Listing and resending an integration's past deliveries.
+
+This module also sends test messages, and events that occurred before the integration was created.
+
+Resending adds a new delivery row with the same event id, and leaves the original row unchanged. The functions
+that queue deliveries raise `integration.not_found` or `integration.disabled` if the integration is missing or
+disabled.
+"""
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import Final
+from uuid import UUID, uuid4
+
+from sqlalchemy import select, update
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.alerts.integrations.deliveries import schedule_senders
+from runlane.alerts.integrations.model import (
+    TEST_EVENT,
+    DeliveryOutcome,
+    DeliveryState,
+    get_delivery_severity,
+    list_selected_types,
+    matches_filter,
+)
+from runlane.alerts.integrations.secrets import IntegrationRef
+from runlane.alerts.integrations.service import (
+    NOT_FOUND_HINT,
+    IntegrationRow,
+    check_event_filter,
+    get_integration,
+    is_integration,
+)
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import BusEvent, Envelope, Severity
+from runlane.bridge.events.digests import severities_from
+from runlane.bridge.events.outbound import outbound_body
+from runlane.core import names
+from runlane.core.errors import Conflict, Invalid
+from runlane.db import query
+from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.crud import not_found, require_found
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.tables import deliveries, delivery_attempts, integrations
+
+MAX_REPLAY_SIZE: Final = 1_000
+ORDERS: Final[Orders] = {"created_at": (deliveries.c.id,)}
+
+_ID_MARGIN_MS: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryRow:
+    id: UUID
+    integration_id: UUID
+    event_id: UUID
+    replay: int
+    type: str
+    severity: Severity
+    subject: str
+    sequence: int
+    events: int
+    state: DeliveryState
+    attempts: int
+    losses: int
+    due_at: datetime
+    status: int | None
+    error: str | None
+    ticket: str | None
+    duration_ms: int | None
+    created_at: datetime
+    ended_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryWithBody(DeliveryRow):
+    body: dict[str, object]
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryAttemptRow:
+    attempt: int
+    outcome: DeliveryOutcome
+    status: int | None
+    excerpt: str | None
+    error: str | None
+    duration_ms: int
+    ended_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class BackfillFilter:
+    """Selects which past events to send to a newly created integration.
+
+    `until` defaults to the integration's creation time. If `types` is given, an event must match both `types`
+    and the integration's own event filter.
+    """
+
+    since: datetime
+    until: datetime | None = None
+    types: Sequence[str] = ()
+    limit: int = MAX_REPLAY_SIZE
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayResult:
+    """The result of a request to resend events: how many deliveries were queued, and whether more remain."""
+
+    deliveries: int
+    has_more: bool
+
+
+_DELIVERY_COLUMNS: Final = query.columns(deliveries, DeliveryRow)
+_COLUMN_NAMES: Final = ", ".join(column.name for column in _DELIVERY_COLUMNS)
+
+# The lock on the integration's row keeps replay numbers unique.
+_COPY_FOR_REPLAY: Final = f"""
+INSERT INTO deliveries
+  (workspace_id, integration_id, event_id, replay, type, severity, subject, sequence, body, digest, events,
+   entries, ticket)
+SELECT d.workspace_id, d.integration_id, d.event_id,
+  (SELECT max(o.replay) + 1 FROM deliveries o
+   WHERE o.integration_id = d.integration_id AND o.event_id = d.event_id),
+  d.type, d.severity, d.subject, d.sequence, d.body, d.digest, d.events, d.entries, d.ticket
+FROM deliveries d WHERE d.id = ANY($1::uuid[])
+ORDER BY d.sequence, d.id
+RETURNING {_COLUMN_NAMES}
+"""
+
+# The latest delivery of each event, unless it is still pending. Index: `deliveries_list`.
+_REPLAYABLE: Final = f"""
+SELECT id FROM (
+  SELECT DISTINCT ON (d.event_id) d.id, d.event_id, d.state, d.sequence FROM deliveries d
+  WHERE d.integration_id = $1 AND d.id >= $5 AND d.created_at >= $2 AND d.type <> '{TEST_EVENT}'
+  ORDER BY d.event_id, d.replay DESC) AS latest
+WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
+ORDER BY latest.sequence, latest.id LIMIT $4
+"""
+
+# Events come from the outbox or, once pruned there, from the audit log. Findings carry their own severity;
+# other events use their policy's ($4). Indexes: `outbox_by_workspace`, `audit_events_bus`, and the unique
+# index of `deliveries`.
+_PAST_EVENTS: Final = """
+SELECT * FROM (
+  (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
+   FROM outbox o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
+   WHERE o.workspace_id = $1 AND o.batch_last_seq > (SELECT pruned_seq FROM bus_state)
+     AND o.created_at >= $6 AND o.created_at < $7 AND o.batch_types && $3
+     AND {is_severe_enough} AND {is_new}
+   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $8)
+  UNION ALL
+  (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
+     jsonb_strip_nulls(jsonb_build_object('actorid', o.actor_id, 'actortype', o.actor_type,
+       'actorissuers', o.actor_issuers, 'outcome', o.outcome)),
+     o.occurred_at
+   FROM audit_events o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
+   WHERE o.workspace_id = $1 AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)
+     AND o.occurred_at >= $6 AND o.occurred_at < $7
+     AND {is_severe_enough} AND {is_new}
+   ORDER BY o.bus_seq LIMIT $8)
+) AS event
+ORDER BY bus_seq LIMIT $8
+""".format(
+    is_severe_enough="""coalesce(
+       CASE WHEN starts_with(o.type, 'vulnerability.') THEN o.data->>'severity' END, p.severity)
+       = ANY($5::text[])""",
+    is_new="NOT EXISTS (SELECT FROM deliveries d WHERE d.integration_id = $2 AND d.event_id = o.event_id)",
+)
+
+_INSERT_PAST_EVENTS: Final = """
+INSERT INTO deliveries (workspace_id, integration_id, event_id, type, severity, subject, sequence, body)
+SELECT $1, $2, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body::jsonb
+FROM unnest($3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[], $8::text[])
+  AS r (event_id, type, severity, subject, sequence, body)
+ON CONFLICT (integration_id, event_id, replay) DO NOTHING
+"""
+
+
+async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[DeliveryRow]:
+    """List the deliveries of an integration, even if the integration was deleted."""
+    # Uses the index deliveries_list.
+    if not await query.exists(conn, integrations, is_integration(ref)):
+        raise not_found("integration", ref.integration_id, NOT_FOUND_HINT)
+    statement = select(*_DELIVERY_COLUMNS).filter_by(**asdict(ref))
+    return await fetch_page(conn, statement, ORDERS, page, DeliveryRow)
+
+
+async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> DeliveryWithBody:
+    """Return a delivery, or raise `delivery.not_found`."""
+    statement = select(deliveries).filter_by(workspace_id=workspace_id, id=delivery_id)
+    delivery = await query.fetch_optional(conn, statement, DeliveryWithBody)
+    return require_found(delivery, "delivery", delivery_id, "See `runlane alert integration deliveries`.")
+
+
+async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> list[DeliveryAttemptRow]:
+    statement = select(delivery_attempts).filter_by(workspace_id=workspace_id, delivery_id=delivery_id)
+    return await query.fetch_all(conn, statement.order_by(delivery_attempts.c.attempt), DeliveryAttemptRow)
+
+
+async def replay_delivery(
+    conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
+) -> DeliveryRow:
+    """Queue a delivery's event to be sent to the same integration again, and return the new delivery.
+
+    If the event is already waiting to be sent there, that pending delivery is returned instead.
+    """
+    original = await get_delivery(conn, workspace_id, delivery_id)
+    ref = IntegrationRef(workspace_id, original.integration_id)
+    await _lock_active(conn, ref)
+    statement = select(*_DELIVERY_COLUMNS).filter_by(
+        integration_id=ref.integration_id, event_id=original.event_id, state=DeliveryState.PENDING
+    )
+    if pending := await query.fetch_optional(conn, statement.limit(1), DeliveryRow):
+        return pending
+    copy = await query.fetch_one(conn, _COPY_FOR_REPLAY, DeliveryRow, [delivery_id])
+    await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERY_REPLAY, str(delivery_id))
+    return copy
+
+
+async def replay_deliveries(
+    conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
+) -> ReplayResult:
+    """Queue an integration's past deliveries to be sent again, oldest first, starting at the time `since`.
+
+    If `state` is given, only deliveries in that state are queued. Events that are already waiting to be sent
+    are skipped. One call queues at most `MAX_REPLAY_SIZE` deliveries; call again immediately for the next
+    batch.
+    """
+    await _lock_active(conn, ref)
+    # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.
+    min_id = UUID(int=max(int(since.timestamp() * 1_000) - _ID_MARGIN_MS, 0) << 80)
+    rows = await conn.fetch(_REPLAYABLE, ref.integration_id, since, state, MAX_REPLAY_SIZE + 1, min_id)
+    ids = [row["id"] for row in rows[:MAX_REPLAY_SIZE]]
+    if ids:
+        await conn.execute(_COPY_FOR_REPLAY, ids)
+        summary = f"{len(ids)} since {since.isoformat()}"
+        await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
+    return ReplayResult(len(ids), len(rows) > MAX_REPLAY_SIZE)
+
+
+async def backfill(
+    conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
+) -> ReplayResult:
+    """Queue deliveries of events that occurred before the integration was created.
+
+    The oldest events are queued first, each as a separate message. One call queues at most `filters.limit`
+    events. Call again to queue the next batch: events that were already queued or sent are skipped.
+
+    Raises:
+        Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is
+            empty.
+    """
+    integration = await _lock_active(conn, ref)
+    until = min(filters.until or integration.created_at, integration.created_at)
+    if filters.since >= until:
+        detail = (
+            "`since` must be earlier than both `until` and the time when the integration was created. Use "
+            f"a time before {until}."
+        )
+        raise Invalid(detail, code="integration.time", fields={"since": detail})
+    check_event_filter(integration.kind, filters.types)
+    types = list_selected_types(integration.kind, integration.events)
+    if filters.types:
+        types = [name for name in types if any(matches_filter(entry, name) for entry in filters.types)]
+    rows = await conn.fetch(
+        _PAST_EVENTS,
+        ref.workspace_id,
+        ref.integration_id,
+        types,
+        [get_delivery_severity(name, {}) for name in types],
+        severities_from(integration.min_severity),
+        filters.since,
+        until,
+        filters.limit + 1,
+    )
+    values = [_to_delivery_values(row) for row in rows[: filters.limit]]
+    if values:
+        columns = zip(*values, strict=True)
+        await conn.execute(_INSERT_PAST_EVENTS, ref.workspace_id, ref.integration_id, *columns)
+        summary = f"{len(values)} backfilled since {filters.since.isoformat()}"
+        await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
+    return ReplayResult(len(values), len(rows) > filters.limit)
+
+
+async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
+    """Queue a test message for an integration.
+
+    The message is sent even if other deliveries are paused because of failures or a `Retry-After` header. No
+    event is published for it.
+    """
+    integration = await _lock_active(conn, ref)
+    body = {
+        "type": TEST_EVENT,
+        "workspaceId": str(ref.workspace_id),
+        "occurredAt": (await query.fetch_value(conn, select(query.clock_timestamp()))).isoformat(),
+        "outcome": "success",
+        "actor": None,
+        "resourceType": "integration",
+        "resourceId": str(ref.integration_id),
+        "changes": {},
+        "metadata": {},
+        "payload": {"name": integration.name, "kind": integration.kind},
+    }
+    subject = names.integration_subject(ref.integration_id)
+    statement = insert(deliveries).values(
+        **asdict(ref), event_id=uuid4(), type=TEST_EVENT, subject=subject, sequence=0, body=body
+    )
+    delivery = await query.fetch_one(conn, statement.returning(*_DELIVERY_COLUMNS), DeliveryRow)
+    unpause = update(integrations).where(is_integration(ref)).values(paused_until=None, wakeup_at=None)
+    await query.execute(conn, unpause)
+    await schedule_senders(conn, [ref.integration_id])
+    return delivery
+
+
+async def _lock_active(conn: Connection, ref: IntegrationRef) -> IntegrationRow:
+    row = await get_integration(conn, ref, lock=True)
+    if row.status != "active":
+        raise Conflict(f"Integration '{row.name}' is disabled. Enable it first.", code="integration.disabled")
+    return row
+
+
+async def _schedule_and_audit(
+    conn: Connection, ref: IntegrationRef, audit: AuditContext, action: AuditAction, value: str
+) -> None:
+    await schedule_senders(conn, [ref.integration_id])
+    subject = names.integration_subject(ref.integration_id)
+    await record_audit(conn, audit, AuditEntry(action, ref.workspace_id, subject, ordinal=None, value=value))
+
+
+def _to_delivery_values(row: Record) -> tuple[object, ...]:
+    sequence, event_id, workspace_id, event_type, subject, data, attributes, occurred_at = row
+    attributes = {name: str(value) for name, value in attributes.items()}
+    envelope = Envelope(event_id, event_type, workspace_id, subject, data, attributes)
+    body = encode_json(outbound_body(BusEvent(envelope, sequence, occurred_at)))
+    return event_id, event_type, get_delivery_severity(event_type, data), subject, sequence, body

@@ -1,0 +1,223 @@
+"""Creation and updating of Linear issues for findings.
+
+Linear lets the client choose the id of a new issue or comment. Runlane derives these ids from the finding or
+event, so a retry cannot create a duplicate.
+
+Source: Linear GraphQL API.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from hashlib import sha256
+from typing import Final, Generic, TypeVar
+from uuid import UUID
+
+from httpx2 import AsyncClient
+from pydantic import BaseModel, Field, JsonValue, ValidationError
+
+from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.alerts.integrations.transports.http_requests import OutboundResponse
+from runlane.alerts.integrations.transports.tickets import (
+    ModelT,
+    Ticket,
+    TicketContent,
+    TrackerClient,
+    TrackerError,
+    parse_response,
+)
+from runlane.alerts.integrations.transports.transport import SendResult
+from runlane.clients.egress_policy import DeliveryRejected
+
+API_URL: Final = "https://api.linear.app/graphql"
+CLOSED_STATES: Final = ("completed", "canceled")
+
+_STATUS: Final = {
+    "RATELIMITED": 429,
+    "AUTHENTICATION_ERROR": 401,
+    "FORBIDDEN": 403,
+    "INTERNAL_SERVER_ERROR": 500,
+}
+"""The HTTP equivalents of Linear's error codes, most of which arrive with status 200 or 400."""
+
+_OTHER_ERROR: Final = 400
+
+_FIND: Final = """
+query($id: ID!) {
+  issues(filter: {id: {eq: $id}}, includeArchived: true) { nodes { id url description state { type } } }
+}
+"""
+_OPEN: Final = """
+mutation($input: IssueCreateInput!) { issueCreate(input: $input) { issue { id url state { type } } } }
+"""
+_COMMENTS: Final = "query($id: ID!) { comments(filter: {id: {eq: $id}}) { nodes { id } } }"
+_COMMENT: Final = "mutation($input: CommentCreateInput!) { commentCreate(input: $input) { success } }"
+_STATES: Final = """
+query($team: ID!, $type: String!) {
+  workflowStates(filter: {team: {id: {eq: $team}}, type: {eq: $type}}) { nodes { id } }
+}
+"""
+_MOVE: Final = """
+mutation($id: String!, $state: String!) { issueUpdate(id: $id, input: {stateId: $state}) { success } }
+"""
+
+
+class LinearConfig(TransportConfig):
+    team_id: UUID
+    api_url: BaseUrl = API_URL
+
+
+class LinearSecrets(TransportConfig):
+    token: Credential
+
+
+NodeT = TypeVar("NodeT", bound=BaseModel)
+
+
+class _Nodes(BaseModel, Generic[NodeT]):
+    nodes: list[NodeT]
+
+
+class _State(BaseModel):
+    type: str
+
+
+class _Issue(BaseModel):
+    id: str
+    url: str
+    description: str | None = None
+    state: _State
+
+
+class _Id(BaseModel):
+    id: str
+
+
+class _SearchResult(BaseModel):
+    issues: _Nodes[_Issue]
+
+
+class _IssuePayload(BaseModel):
+    issue: _Issue
+
+
+class _CreateResult(BaseModel):
+    created: _IssuePayload = Field(alias="issueCreate")
+
+
+class _Comments(BaseModel):
+    comments: _Nodes[_Id]
+
+
+class _States(BaseModel):
+    states: _Nodes[_Id] = Field(alias="workflowStates")
+
+
+class _Ignored(BaseModel):
+    pass
+
+
+class _Extensions(BaseModel):
+    code: str = ""
+
+
+class _Error(BaseModel):
+    extensions: _Extensions = _Extensions()
+
+
+class _Reply(BaseModel):
+    data: dict[str, JsonValue]
+
+
+class _Errors(BaseModel):
+    errors: list[_Error] = []
+
+
+class LinearTracker:
+    """The issue tracker operations for Linear."""
+
+    def __init__(
+        self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
+    ) -> None:
+        self._client = TrackerClient(
+            client, at, {"Authorization": secrets.token}, (secrets.token,), _to_result
+        )
+        self._at = at
+        self._config = config
+
+    async def find(self, finding: TicketContent) -> Ticket | None:
+        found = await self._execute(_FIND, {"id": self._id(finding.marker)}, _SearchResult)
+        if not found.issues.nodes:
+            return None
+        issue = found.issues.nodes[0]
+        return _ticket(issue, is_new=finding.event_marker in (issue.description or ""))
+
+    async def open(self, finding: TicketContent) -> Ticket:
+        issue = {
+            "id": self._id(finding.marker),
+            "teamId": str(self._config.team_id),
+            "title": finding.title,
+            "description": finding.markdown,
+        }
+        return _ticket(
+            (await self._execute(_OPEN, {"input": issue}, _CreateResult)).created.issue, is_new=True
+        )
+
+    async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
+        variables = {"id": self._id(finding.event_marker)}
+        return bool((await self._execute(_COMMENTS, variables, _Comments)).comments.nodes)
+
+    async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
+        comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": finding.markdown}
+        await self._execute(_COMMENT, {"input": comment}, _Ignored)
+
+    async def reopen(self, ticket: Ticket) -> None:
+        await self._move(ticket, "unstarted")
+
+    async def close(self, ticket: Ticket) -> None:
+        await self._move(ticket, "completed")
+
+    async def _move(self, ticket: Ticket, state_type: str) -> None:
+        variables = {"team": str(self._config.team_id), "type": state_type}
+        states = (await self._execute(_STATES, variables, _States)).states.nodes
+        if not states:
+            raise DeliveryRejected(
+                f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
+                "team's settings in Linear."
+            )
+        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Ignored)
+
+    async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
+        response = await self._client.request(
+            "POST", self._config.api_url, {"query": query.strip(), "variables": variables}
+        )
+        if _errors(response):
+            raise TrackerError(_to_result(response, self._at))
+        return parse_response(model, parse_response(_Reply, response.body).data)
+
+    def _id(self, marker: str) -> str:
+        """Derive a stable id for a Linear issue or comment, so that a retry cannot create a duplicate.
+
+        `marker` identifies the finding (for an issue) or the event (for a comment). It is hashed together
+        with the team id, because ids must be unique across teams, and formatted as a UUIDv4.
+        """
+        digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
+        return str(UUID(bytes=digest[:16], version=4))
+
+
+def _ticket(issue: _Issue, *, is_new: bool) -> Ticket:
+    return Ticket(issue.id, issue.url, issue.state.type not in CLOSED_STATES, is_new)
+
+
+def _errors(response: OutboundResponse) -> list[_Error]:
+    try:
+        return _Errors.model_validate_json(response.body).errors
+    except ValidationError:
+        return []
+
+
+def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
+    codes = [error.extensions.code for error in _errors(response)]
+    if not codes:
+        return response.to_result(at)
+    status = next((_STATUS[code] for code in codes if code in _STATUS), None)
+    return response.to_result(at, status=status or (_OTHER_ERROR if response.is_success else response.status))

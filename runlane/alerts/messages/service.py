@@ -1,0 +1,120 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Lookup of the names and details behind an event's ids.
+
+Events stay small, and only those that someone will read cost a lookup.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+from uuid import UUID
+
+from runlane.alerts.messages.model import (
+    MAX_DIGEST_ENTRIES,
+    MAX_VALUE,
+    DigestEntry,
+    EventSummary,
+    Message,
+    describe,
+)
+from runlane.bridge.events import Envelope
+from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity
+from runlane.core.hosts import format_endpoint
+from runlane.core.redaction.scrub import scrub_excerpt
+from runlane.db.connection import Connection
+
+_LOOKUPS: Final = {
+    "run": """SELECT r.name AS run, array(
+        SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
+        LIMIT 6) AS run_targets FROM job_histories r""",
+    "target": "SELECT r.value AS target FROM targets r",
+    "worker": "SELECT r.name AS worker FROM workers r",
+    "asset": "SELECT r.value AS host FROM assets r",
+    "service": """SELECT a.value AS host, r.port
+        FROM asset_services r JOIN assets a ON a.id = r.asset_id""",
+    "job": """SELECT coalesce(a.value, t.value) AS host, s.port FROM jobs r
+        LEFT JOIN targets t ON t.id = r.target_id LEFT JOIN assets a ON a.id = r.asset_id
+        LEFT JOIN asset_services s ON s.id = r.service_id""",
+    "vulnerability": """SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,
+        r.evidence, r.remediation, r.description, r.cve, r.is_exploited FROM vulnerabilities r""",
+}
+"""The fields that each kind of id stands for. `r` is the row with that id."""
+
+# LIMIT keeps this one index lookup per id.
+_BY_IDS: Final = """
+SELECT u.workspace_id, u.id, found.* FROM unnest($1::uuid[], $2::uuid[]) AS u (workspace_id, id)
+CROSS JOIN LATERAL ({} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
+"""
+_ADVICE: Final = ("evidence", "remediation", "description")
+
+
+async def describe_events(
+    conn: Connection, events: Sequence[EventSummary], base_url: str = "", *, has_advice: bool = True
+) -> list[Message]:
+    """Describe each event, with one query per kind of id. Links start with `base_url`.
+
+    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false.
+    """
+    details: list[dict[str, Any]] = [{} for _ in events]
+    for kind, select in _LOOKUPS.items():
+        keys = [(event.workspace_id, _get_id(event, kind)) for event in events]
+        if wanted := {key for key in keys if key[1]}:
+            rows = await conn.fetch(_BY_IDS.format(select), *zip(*wanted, strict=True))
+            by_key = {(row["workspace_id"], row["id"]): dict(row) for row in rows}
+            for key, found in zip(keys, details, strict=True):
+                found.update(by_key.get(key, {}))
+    messages = []
+    for event, found in zip(events, details, strict=True):
+        omitted = () if has_advice and event.type in ANNOUNCEMENTS else _ADVICE
+        fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
+        # The payload was redacted when it was published, but these values were not.
+        fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
+        if host := fields.get("host"):
+            fields["endpoint"] = format_endpoint(host, fields.get("port"))
+            fields.pop("run_targets", None)
+        messages.append(describe(event, fields, base_url))
+    return messages
+
+
+async def load_titles(conn: Connection, events: Sequence[Envelope]) -> dict[UUID, str]:
+    """Return the title of each event by its id. A repeated event is described once."""
+    unique = {each.id: EventSummary(each.workspace_id, each.type, each.subject, each.data) for each in events}
+    messages = await describe_events(conn, list(unique.values()), has_advice=False)
+    return {key: message.title for key, message in zip(unique, messages, strict=True)}
+
+
+async def load_entries(conn: Connection, digests: Sequence[Sequence[Envelope]]) -> list[list[DigestEntry]]:
+    """Given the events of each digest, return up to `MAX_DIGEST_ENTRIES` of its findings, worst first."""
+    worst = [
+        sorted(
+            (event for event in events if "vulnerability_id" in event.data),
+            key=lambda event: -SEVERITY_ORDER.index(get_severity(event.type, event.data)),
+        )[:MAX_DIGEST_ENTRIES]
+        for events in digests
+    ]
+    titles = await load_titles(conn, [event for events in worst for event in events])
+    return [
+        [
+            DigestEntry(severity=get_severity(e.type, e.data), title=titles[e.id], subject=e.subject)
+            for e in events
+        ]
+        for events in worst
+    ]
+
+
+def merge_entries_sql(stored: str, added: str) -> str:
+    """Build a SQL expression that keeps the worst entries of two JSON arrays of `DigestEntry`."""
+    return f"""to_jsonb(ARRAY(
+  SELECT entry FROM jsonb_array_elements({stored} || {added}) WITH ORDINALITY AS each (entry, ordinal)
+  ORDER BY array_position('{{{",".join(SEVERITY_ORDER)}}}', entry ->> 'severity') DESC, ordinal
+  LIMIT {MAX_DIGEST_ENTRIES}))"""
+
+
+def _get_id(event: EventSummary, kind: str) -> UUID | None:
+    try:
+        return UUID(str(event.data.get(f"{kind}_id") or event.subject.removeprefix(f"{kind}/")))
+    except ValueError:
+        return None
+
+
+def _redact(value: object) -> object:
+    return scrub_excerpt(value, MAX_VALUE + 1) if isinstance(value, str) else value

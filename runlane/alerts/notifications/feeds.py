@@ -1,0 +1,184 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Feeds: the ordered sequences of events and of notifications that are streamed to clients.
+
+Each entry has an increasing sequence number, called its position. Entries become visible in that order, so a
+reader can resume after the last position that it saw without missing any. The order is guaranteed because
+each feed has only one writer, which holds a lock until it commits.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol
+from uuid import UUID
+
+import orjson
+
+from runlane.alerts.messages.model import add_count
+from runlane.alerts.notifications.model import matches_pattern
+from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
+from runlane.bridge.events import Severity
+from runlane.bridge.events.digests import get_severity, severities_from
+from runlane.db.connection import Connection, Record
+
+
+@dataclass(frozen=True, slots=True)
+class FeedItem:
+    """One event or notification in a stream, with its JSON `body`.
+
+    If `recipient` is not set, every member of the workspace may see the item.
+    """
+
+    position: int
+    workspace_id: UUID
+    recipient: str | None
+    type: str
+    severity: Severity
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class FeedRange:
+    """The range of sequence numbers, `first` to `last`, of the events or notifications that are still stored.
+
+    `newest` is the highest number ever assigned. It is greater than `last` if the newest entry was deleted.
+    """
+
+    first: int
+    last: int
+    newest: int
+
+
+@dataclass(frozen=True, slots=True)
+class FeedFilter:
+    """The conditions that select which events or notifications one subscriber receives."""
+
+    workspace_id: UUID
+    recipient: str | None = None
+    types: tuple[str, ...] = ()
+    min_severity: Severity = Severity.NONE
+
+    def matches(self, item: FeedItem) -> bool:
+        return (
+            item.workspace_id == self.workspace_id
+            and item.recipient == self.recipient
+            and (not self.types or any(matches_pattern(item.type, pattern) for pattern in self.types))
+            and item.severity in severities_from(self.min_severity)
+        )
+
+
+class Feed(Protocol):
+    """A sequence of events or notifications that can be read by sequence number (position)."""
+
+    @property
+    def name(self) -> str:
+        """The value of the `event:` field when this feed's entries are sent as server-sent events."""
+
+    async def get_range(self, conn: Connection) -> FeedRange:
+        """Return the range of sequence numbers of the events or notifications that are still stored.
+
+        All workspaces share one sequence, so row-level security must not restrict `conn` to a single
+        workspace.
+        """
+
+    async def read(
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
+    ) -> Sequence[FeedItem]:
+        """Read the entries at positions `first` to `last`, in order.
+
+        If `subscriber` is given, only the entries for its workspace and recipient are read.
+        """
+
+
+_BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
+
+_BUS_EVENTS: Final = f"""
+SELECT bus_seq AS position, workspace_id, event_id, type, subject, attributes, data, occurred_at
+FROM outbox
+WHERE bus_seq BETWEEN $1 AND $2 AND batch_last_seq BETWEEN $1 AND $2 + {MAX_BATCH_EVENTS}
+  AND ($3::uuid IS NULL OR workspace_id = $3)
+ORDER BY bus_seq
+"""
+
+# The oldest row does not show how far pruning went, because a digest gets a new position when it grows.
+_NOTIFICATIONS_RANGE: Final = """
+SELECT pruned_seq + 1, coalesce((SELECT seq FROM notifications ORDER BY seq DESC LIMIT 1), 0),
+       coalesce(pg_sequence_last_value('notifications_seq'), 0)
+FROM notification_state
+"""
+
+_NOTIFICATIONS: Final = """
+SELECT seq AS position, workspace_id, recipient, id, type, severity, subject, run_id, target_id, data, title,
+       is_digest, events, event_ids, occurred_at, created_at, updated_at, read_at
+FROM notifications
+WHERE seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3 AND recipient = $4)
+ORDER BY seq
+"""
+
+
+class BusFeed:
+    """The sequence of all published events, which clients can stream in order of sequence number."""
+
+    # Uses the index outbox_by_sequence.
+
+    name = "event"
+
+    async def get_range(self, conn: Connection) -> FeedRange:
+        return await _fetch_range(conn, _BUS_RANGE)
+
+    async def read(
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
+    ) -> Sequence[FeedItem]:
+        workspace_id = subscriber.workspace_id if subscriber else None
+        return [_event_item(row) for row in await conn.fetch(_BUS_EVENTS, first, last, workspace_id)]
+
+
+class NotificationFeed:
+    """The sequence of all notifications, which clients can stream in order of last change.
+
+    A notification that summarizes several events is streamed again each time an event is added to it.
+    """
+
+    # Uses the index notifications_changes.
+
+    name = "notification"
+
+    async def get_range(self, conn: Connection) -> FeedRange:
+        return await _fetch_range(conn, _NOTIFICATIONS_RANGE)
+
+    async def read(
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
+    ) -> Sequence[FeedItem]:
+        inbox = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
+        return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *inbox)]
+
+
+async def _fetch_range(conn: Connection, query: str) -> FeedRange:
+    (row,) = await conn.fetch(query)
+    return FeedRange(*row.values())
+
+
+def _event_item(row: Record) -> FeedItem:
+    attributes = row["attributes"]
+    severity = get_severity(row["type"], row["data"])
+    body = {
+        "id": str(row["event_id"]),
+        "type": row["type"],
+        "severity": severity,
+        "subject": row["subject"],
+        "time": row["occurred_at"],
+        "actor": attributes.get("actorid"),
+        "actor_type": attributes.get("actortype"),
+        "cause": attributes.get("cause"),
+        "data": row["data"],
+    }
+    return FeedItem(row["position"], row["workspace_id"], None, row["type"], severity, orjson.dumps(body))
+
+
+def _notification_item(row: Record) -> FeedItem:
+    hidden = ("position", "workspace_id", "recipient", "title")
+    fields = {name: value for name, value in row.items() if name not in hidden}
+    fields["text"] = add_count(row["title"], row["events"])
+    severity = Severity(row["severity"])
+    # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
+    body = orjson.dumps(fields, default=str)
+    return FeedItem(row["position"], row["workspace_id"], row["recipient"], row["type"], severity, body)

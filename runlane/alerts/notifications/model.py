@@ -1,0 +1,199 @@
+"""Routing of events to notification recipients. This module does no I/O.
+
+Rules select recipients, and mutes suppress notifications for a while. Unless a workspace defines a rule named
+`default`, all recipients are notified of events of medium severity or higher.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Final
+from uuid import UUID
+
+from runlane.bridge.events import EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
+from runlane.bridge.events.digests import (
+    DIGEST_THRESHOLD,
+    get_severity,
+    is_always_individual,
+    severities_from,
+)
+
+DEFAULT_RULE: Final = "default"
+DEFAULT_MIN_SEVERITY: Final = Severity.MEDIUM
+
+DIGEST_IDLE: Final = timedelta(minutes=1)
+"""A digest closes when it has received no event for this long."""
+
+BULK_DIGEST_IDLE: Final = timedelta(minutes=10)
+"""The idle time for bulk actions, which is longer because a large cancellation runs in chunks."""
+
+MAX_DIGEST_AGE: Final = timedelta(hours=1)
+MAX_DIGEST_IDS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class EventFacts:
+    """The properties of an event that are compared with notification rules.
+
+    `groups` has the ids of the target groups that contain the event's scan target.
+    """
+
+    type: str
+    severity: Severity
+    target_id: UUID | None = None
+    groups: frozenset[UUID] = frozenset()
+    asset_targets: frozenset[UUID] = frozenset()
+    """All targets that contain the event's asset."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoutingRule:
+    """A notification rule. Empty `types` match all events; empty `recipients` select all recipients."""
+
+    name: str
+    types: tuple[str, ...] = ()
+    min_severity: Severity = DEFAULT_MIN_SEVERITY
+    target_id: UUID | None = None
+    group_id: UUID | None = None
+    recipients: tuple[str, ...] = ()
+    enabled: bool = True
+
+    def matches(self, facts: EventFacts) -> bool:
+        return (
+            facts.severity in severities_from(self.min_severity)
+            and (not self.types or any(matches_pattern(facts.type, pattern) for pattern in self.types))
+            and self.target_id in {None, facts.target_id, *facts.asset_targets}
+            and (self.group_id is None or self.group_id in facts.groups)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MuteScope:
+    """The rule, event type or target whose notifications are temporarily suppressed. Exactly one is set."""
+
+    rule: str | None = None
+    type: str | None = None
+    target_id: UUID | None = None
+
+    @property
+    def label(self) -> str:
+        return str(self.rule or self.type or self.target_id)
+
+
+@dataclass(frozen=True, slots=True)
+class Preferences:
+    """A member's personal notification settings: a minimum severity and event types to mute."""
+
+    min_severity: Severity
+    muted_types: tuple[str, ...]
+
+    def accepts(self, facts: EventFacts) -> bool:
+        is_muted = any(matches_pattern(facts.type, pattern) for pattern in self.muted_types)
+        return not is_muted and facts.severity in severities_from(self.min_severity)
+
+
+@dataclass(frozen=True, slots=True)
+class Audience:
+    """The rules, active mutes and possible recipients of one workspace's notifications."""
+
+    rules: tuple[RoutingRule, ...]
+    mutes: tuple[MuteScope, ...]
+    eligible: frozenset[str]
+    preferences: Mapping[str, Preferences] = field(default_factory=dict)
+
+    @property
+    def needs_targets(self) -> bool:
+        """Whether any notification rule or mute depends on which scan target an event is about."""
+        has_target_rule = any(rule.target_id or rule.group_id for rule in self.rules)
+        return has_target_rule or any(mute.target_id for mute in self.mutes)
+
+
+def with_default_rule(rules: Sequence[RoutingRule]) -> tuple[RoutingRule, ...]:
+    """Return `rules` with the built-in notification rule added at the front.
+
+    A rule named `default` replaces the built-in rule, so `rules` is returned unchanged if it has one.
+    """
+    is_replaced = any(rule.name == DEFAULT_RULE for rule in rules)
+    return tuple(rules) if is_replaced else (RoutingRule(DEFAULT_RULE), *rules)
+
+
+def may_notify(event_type: str) -> bool:
+    """Return whether events of this type can produce notifications."""
+    return get_severity(event_type, {}) is not Severity.NONE and is_subscribed(Lane.NOTIFICATIONS, event_type)
+
+
+def matches_pattern(event_type: str, pattern: str) -> bool:
+    """Return whether an event type matches a full type or a dotted prefix such as `workflow.run`."""
+    return event_type == pattern or event_type.startswith(f"{pattern}.")
+
+
+def is_known_pattern(pattern: str) -> bool:
+    """Return whether a pattern matches any event type that can produce notifications."""
+    return any(matches_pattern(name, pattern) and may_notify(name) for name in EVENT_POLICY)
+
+
+def is_own_dead_letter(event: BusEvent) -> bool:
+    """Return whether this event reports a failure to create notifications.
+
+    Users are not notified of such an event, because that could fail too and cause an endless loop.
+    """
+    envelope = event.envelope
+    return envelope.type.startswith("dead_letter.") and envelope.data.get("lane") == Lane.NOTIFICATIONS
+
+
+def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
+    """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
+    if any(
+        (mute.type is not None and matches_pattern(facts.type, mute.type))
+        or (mute.target_id is not None and mute.target_id in {facts.target_id, *facts.asset_targets})
+        for mute in audience.mutes
+    ):
+        return frozenset()
+    muted_rules = {mute.rule for mute in audience.mutes}
+    recipients: set[str] = set()
+    for rule in audience.rules:
+        if rule.enabled and rule.name not in muted_rules and rule.matches(facts):
+            recipients |= set(rule.recipients) or audience.eligible
+    selected = audience.eligible & recipients
+    personal = selected.intersection(audience.preferences)
+    return selected - {inbox for inbox in personal if not audience.preferences[inbox].accepts(facts)}
+
+
+def digest_key(event: BusEvent) -> str:
+    """Return the key that groups similar events, so that they can share one digest.
+
+    Events get the same key if they have the same type, scan run and cause, such as the cancellation of a run.
+    An event that is never part of a digest gets "".
+    """
+    if is_always_individual(event.envelope.type, event.envelope.data):
+        return ""
+    return f"{event.envelope.type}/{event.envelope.data.get('run_id') or ''}/{get_cause(event) or ''}"
+
+
+def get_cause(event: BusEvent) -> str | None:
+    """Return the bulk action that caused an event, or None if no bulk action did.
+
+    An example is the cancellation of a run, which causes an event for each of its jobs.
+    """
+    return event.envelope.attributes.get("cause")
+
+
+def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
+    """Return the number of events, from the start of `events`, that fit in one batch.
+
+    A batch may create at most `max_rows` notifications, but always includes the first event. `sizes` maps
+    each workspace to its number of recipients.
+    """
+    # An event that is added to an existing digest creates no rows.
+    if len(events) * max(sizes.values(), default=0) <= max_rows:
+        return len(events)
+    rows, counts = 0, Counter[tuple[UUID, str]]()
+    for index, event in enumerate(events):
+        key = (event.envelope.workspace_id, digest_key(event))
+        counts[key] += 1
+        if not key[1] or counts[key] <= (1 if get_cause(event) else DIGEST_THRESHOLD + 1):
+            rows += sizes.get(event.envelope.workspace_id, 0)
+        if index and rows > max_rows:
+            return index
+    return len(events)

@@ -1,0 +1,421 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Storage of each recipient's inbox.
+
+A recipient is a workspace member or the name of an API key (see `Principal.inbox`). Each row belongs to one
+recipient, and is either one event or a digest. Rows are created only by the notifications lane.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import and_, select, update
+
+from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
+from runlane.alerts.messages.service import load_entries, load_titles, merge_entries_sql
+from runlane.alerts.notifications.model import (
+    BULK_DIGEST_IDLE,
+    DEFAULT_MIN_SEVERITY,
+    DIGEST_IDLE,
+    MAX_DIGEST_AGE,
+    MAX_DIGEST_IDS,
+    Audience,
+    EventFacts,
+    count_within_row_limit,
+    digest_key,
+    get_cause,
+    is_own_dead_letter,
+    select_recipients,
+)
+from runlane.alerts.notifications.rules import count_recipients, get_oldest_rule_times, load_audiences
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
+from runlane.bridge.events.digests import (
+    DIGEST_THRESHOLD,
+    DIGEST_WINDOW,
+    SEVERITY_ORDER,
+    count_individual,
+    get_severity,
+    severities_from,
+)
+from runlane.bridge.events.payloads.delivery import NotificationPayload
+from runlane.core import names
+from runlane.db import query
+from runlane.db.connection import Connection, encode_json
+from runlane.db.containment import containing_sql
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.query import Condition
+from runlane.db.tables import notifications
+from runlane.inventory.targets.selection import in_group_sql
+from runlane.workspaces.api_keys import MAX_RECIPIENTS
+
+MAX_UNREAD_COUNT: Final = 10_000
+MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
+
+ORDERS: Final[Orders] = {
+    "created_at": (notifications.c.id,),
+    "updated_at": (notifications.c.updated_at, notifications.c.id),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class NotificationRow:
+    id: UUID
+    type: str
+    severity: Severity
+    subject: str
+    run_id: UUID | None
+    target_id: UUID | None
+    data: dict[str, object]
+    title: str
+    is_digest: bool
+    events: int
+    event_ids: list[UUID]
+    entries: list[DigestEntry]
+    occurred_at: datetime
+    created_at: datetime
+    updated_at: datetime
+    read_at: datetime | None
+
+    @property
+    def text(self) -> str:
+        return add_count(self.title, self.events)
+
+    @property
+    def unlisted(self) -> str:
+        return describe_unlisted(self.entries, self.events)
+
+
+@dataclass(frozen=True, slots=True)
+class _RoutedEvent:
+    event: BusEvent
+    facts: EventFacts
+
+
+@dataclass(frozen=True, slots=True)
+class _DigestGroup:
+    """A key for grouping one recipient's similar notifications, which can be combined into a summary."""
+
+    workspace_id: UUID
+    recipient: str
+    digest_key: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Draft:
+    """The events to store in a new notification, or to add to an existing digest."""
+
+    group: _DigestGroup
+    items: Sequence[_RoutedEvent]
+    is_digest: bool = True
+
+    @property
+    def event_ids(self) -> str:
+        """Up to `MAX_DIGEST_IDS` event ids, formatted as a PostgreSQL array literal.
+
+        They are passed as text because `unnest` would flatten an array of arrays.
+        """
+        return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
+
+    @property
+    def most_severe(self) -> _RoutedEvent:
+        return max(self.items, key=lambda item: SEVERITY_ORDER.index(item.facts.severity))
+
+
+_IS_UNREAD: Final = notifications.c.read_at.is_(None)
+
+_EVENT_TARGETS: Final = f"""
+SELECT u.ordinal, coalesce(a.target_id, j.target_id), ARRAY(SELECT t.id FROM {containing_sql("a")} t)
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) WITH ORDINALITY AS u (workspace_id, asset_id, job_id, ordinal)
+LEFT JOIN assets a ON a.id = u.asset_id AND a.workspace_id = u.workspace_id
+LEFT JOIN jobs j ON j.id = u.job_id AND j.workspace_id = u.workspace_id
+"""
+
+_TARGET_GROUPS: Final = f"""
+SELECT t.id AS target_id, w.id AS group_id
+FROM targets t
+JOIN target_groups w ON w.workspace_id = t.workspace_id AND w.id = ANY($2::uuid[])
+WHERE t.id = ANY($1::uuid[]) AND {in_group_sql("t", "w.id")}
+"""
+
+# Per group, the number of recent notifications and the open digest.
+# Uses the index notifications_by_digest_key.
+_DIGEST_STATE: Final = """
+SELECT r.recent::int, d.id AS digest_id
+FROM unnest($1::uuid[], $2::text[], $3::text[], $4::interval[])
+  WITH ORDINALITY AS u (workspace_id, recipient, digest_key, idle, ordinal)
+CROSS JOIN LATERAL (
+  SELECT count(*) AS recent FROM (
+    SELECT FROM notifications n
+    WHERE n.workspace_id = u.workspace_id AND n.recipient = u.recipient AND n.digest_key = u.digest_key
+      AND n.created_at > clock_timestamp() - $5::interval
+    LIMIT $6) alike
+) r
+LEFT JOIN LATERAL (
+  SELECT n.id FROM notifications n
+  WHERE n.workspace_id = u.workspace_id AND n.recipient = u.recipient AND n.digest_key = u.digest_key
+    AND n.created_at > clock_timestamp() - $7::interval
+    AND n.is_digest AND n.updated_at > clock_timestamp() - u.idle
+  ORDER BY n.created_at DESC LIMIT 1
+) d ON true
+ORDER BY u.ordinal
+"""
+
+_INSERT: Final = """
+INSERT INTO notifications (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
+                           digest_key, is_digest, events, event_ids, occurred_at, title, entries)
+SELECT u.workspace_id, u.recipient, u.type, u.severity, u.subject, u.run_id, u.target_id, u.data::jsonb,
+       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title, u.entries::jsonb
+FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::uuid[], $7::uuid[], $8::text[],
+            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[], $14::text[], $15::text[])
+  WITH ORDINALITY AS u (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
+                        digest_key, is_digest, events, event_ids, occurred_at, title, entries, ordinal)
+ORDER BY u.ordinal
+RETURNING id, workspace_id, type
+"""
+
+_EXTEND_DIGESTS: Final = f"""
+UPDATE notifications n SET
+  seq = nextval('notifications_seq'), events = n.events + u.events, updated_at = clock_timestamp(),
+  event_ids = (n.event_ids || u.event_ids::uuid[])[1:$6],
+  occurred_at = greatest(n.occurred_at, u.occurred_at),
+  severity = CASE WHEN array_position($7::text[], u.severity) > array_position($7, n.severity)
+                  THEN u.severity ELSE n.severity END,
+  title = CASE WHEN array_position($7, u.severity) > array_position($7, n.severity)
+               THEN u.title ELSE n.title END,
+  entries = {merge_entries_sql("n.entries", "u.entries::jsonb")},
+  read_at = NULL
+FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $8::text[], $9::text[])
+  AS u (id, events, event_ids, severity, occurred_at, title, entries)
+WHERE n.id = u.id
+"""
+
+
+async def list_inbox(
+    conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
+) -> Page[NotificationRow]:
+    """List a recipient's notifications."""
+    # Uses the indexes notifications_list and notifications_unread.
+    statement = select(notifications).where(_in_inbox(workspace_id, recipient))
+    if only_unread:
+        statement = statement.where(_IS_UNREAD)
+    return await fetch_page(conn, statement, ORDERS, page, NotificationRow)
+
+
+async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:
+    """Count a recipient's unread notifications, stopping at `MAX_UNREAD_COUNT`."""
+    # Uses the index notifications_unread.
+    unread = select(1).where(_in_inbox(workspace_id, recipient), _IS_UNREAD).limit(MAX_UNREAD_COUNT)
+    return await query.count(conn, unread.subquery())
+
+
+async def mark_notifications(
+    conn: Connection,
+    workspace_id: UUID,
+    recipient: str,
+    ids: Sequence[UUID] | None,
+    up_to: UUID | None,
+    *,
+    is_read: bool,
+) -> int:
+    """Mark notifications (all if `ids` is None) as read or unread, and return how many changed.
+
+    If `up_to` is given, notifications newer than the one with that id are left unchanged.
+    """
+    statement = (
+        update(notifications)
+        .where(_in_inbox(workspace_id, recipient), _IS_UNREAD if is_read else ~_IS_UNREAD)
+        .values(read_at=query.clock_timestamp() if is_read else None)
+    )
+    if ids is not None:
+        statement = statement.where(query.any_of(notifications.c.id, ids))
+    if up_to is not None:
+        statement = statement.where(notifications.c.id <= up_to)
+    return await query.execute(conn, statement)
+
+
+async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
+    """Return how many events, from the start of `events`, to turn into notifications in one transaction.
+
+    The number is chosen so that the transaction creates at most `MAX_ROWS_PER_BATCH` notifications.
+    """
+    sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
+    return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
+
+
+async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
+    """Return the events that might cause a notification, as a quick check before the rules are evaluated.
+
+    An event is kept if it is severe enough for the built-in default rule. It is also kept if its workspace
+    has a custom rule that was created before the event.
+    """
+    since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
+    default_severities = severities_from(DEFAULT_MIN_SEVERITY)
+    return [
+        event
+        for event in events
+        if get_severity(event.envelope.type, event.envelope.data) in default_severities
+        or ((start := since.get(event.envelope.workspace_id)) and event.time >= start)
+    ]
+
+
+async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
+    """Notify the recipients that the notification rules select for each event.
+
+    Similar events may be combined into one summary. Only one caller may write notifications at a time, so the
+    caller must hold the notifications lane's lock.
+    """
+    events = [event for event in events if not is_own_dead_letter(event)]
+    audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
+    events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
+    items = await _load_facts(conn, events, audiences)
+    for chunk in _split_audiences(audiences, max(1, MAX_ROWS_PER_BATCH // max(1, len(items)))):
+        groups: dict[_DigestGroup, list[_RoutedEvent]] = defaultdict(list)
+        for item in items:
+            workspace_id = item.event.envelope.workspace_id
+            if workspace_id in chunk:
+                for recipient in sorted(select_recipients(item.facts, chunk[workspace_id])):
+                    groups[_DigestGroup(workspace_id, recipient, digest_key(item.event))].append(item)
+        if groups:
+            await _write_groups(conn, groups)
+
+
+def _in_inbox(workspace_id: UUID, recipient: str) -> Condition:
+    return and_(notifications.c.workspace_id == workspace_id, notifications.c.recipient == recipient)
+
+
+def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
+    """Split the notification recipients of several workspaces into chunks of at most `size` recipients.
+
+    Each chunk maps workspace ids to the recipients from that workspace.
+    """
+    recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
+    for start in range(0, len(recipients), size):
+        chunk: dict[UUID, set[str]] = defaultdict(set)
+        for workspace_id, name in recipients[start : start + size]:
+            chunk[workspace_id].add(name)
+        yield {key: replace(audiences[key], eligible=frozenset(subset)) for key, subset in chunk.items()}
+
+
+async def _load_facts(
+    conn: Connection, events: Sequence[BusEvent], audiences: dict[UUID, Audience]
+) -> list[_RoutedEvent]:
+    """Pair each event with the properties that notification rules test, such as its target.
+
+    Targets and their groups are queried only if a rule or mute needs them.
+    """
+    envelopes = [event.envelope for event in events]
+    targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
+    unresolved = [event for event in envelopes if audiences[event.workspace_id].needs_targets]
+    containing: dict[UUID, frozenset[UUID]] = defaultdict(frozenset)
+    if unresolved:
+        rows = await conn.fetch(
+            _EVENT_TARGETS,
+            [event.workspace_id for event in unresolved],
+            [_read_id(event, "asset_id") for event in unresolved],
+            [_read_id(event, "job_id") for event in unresolved],
+        )
+        targets = {unresolved[ordinal - 1].id: found for ordinal, found, _ in rows if found} | targets
+        containing |= {unresolved[ordinal - 1].id: frozenset(ids) for ordinal, _, ids in rows}
+    group_ids = {rule.group_id for audience in audiences.values() for rule in audience.rules if rule.group_id}
+    groups: dict[UUID | None, set[UUID]] = defaultdict(set)
+    if group_ids and targets:
+        target_ids = set(targets.values()).union(*containing.values())
+        for row in await conn.fetch(_TARGET_GROUPS, sorted(target_ids), sorted(group_ids)):
+            groups[row["target_id"]].add(row["group_id"])
+    items = []
+    for event in events:
+        target = targets.get(event.envelope.id)
+        severity = get_severity(event.envelope.type, event.envelope.data)
+        others = containing[event.envelope.id]
+        its_groups = frozenset(group for each in (target, *others) for group in groups[each])
+        facts = EventFacts(event.envelope.type, severity, target, its_groups, others)
+        items.append(_RoutedEvent(event, facts))
+    return items
+
+
+async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
+    """Store notifications for groups of events. Each group has similar events for one recipient.
+
+    The first few events of a group become separate notifications, and the rest are combined into one summary.
+    """
+    states = await conn.fetch(
+        _DIGEST_STATE,
+        [group.workspace_id for group in groups],
+        [group.recipient for group in groups],
+        [group.digest_key for group in groups],
+        [BULK_DIGEST_IDLE if get_cause(items[0].event) else DIGEST_IDLE for items in groups.values()],
+        DIGEST_WINDOW,
+        DIGEST_THRESHOLD,
+        MAX_DIGEST_AGE,
+    )
+    drafts: list[_Draft] = []
+    additions: dict[UUID, _Draft] = {}
+    for (group, items), (recent, digest_id) in zip(groups.items(), states, strict=True):
+        is_bulk = get_cause(items[0].event) is not None
+        split = count_individual(len(items), recent, is_digest_open=digest_id is not None, is_bulk=is_bulk)
+        split = split if group.digest_key else len(items)
+        drafts += [_Draft(group, [item], is_digest=False) for item in items[:split]]
+        rest = _Draft(group, items[split:])
+        if digest_id is not None:
+            additions[digest_id] = rest
+        elif rest.items:
+            drafts.append(rest)
+    if additions:
+        rows = [
+            (key, len(rest.items), rest.event_ids, rest.most_severe.facts.severity, rest.items[-1].event.time)
+            for key, rest in additions.items()
+        ]
+        texts = await _load_texts(conn, list(additions.values()))
+        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER, *texts)
+    await _insert_drafts(conn, drafts)
+
+
+async def _load_texts(conn: Connection, drafts: Sequence[_Draft]) -> tuple[list[str], list[str]]:
+    """Return the drafts' titles, and their entries as JSON."""
+    events = [draft.most_severe.event.envelope for draft in drafts]
+    titles = await load_titles(conn, events)
+    folded = [[item.event.envelope for item in draft.items] if draft.is_digest else [] for draft in drafts]
+    return [titles[event.id] for event in events], list(map(encode_json, await load_entries(conn, folded)))
+
+
+async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
+    first_events = [draft.items[0].event.envelope for draft in drafts]
+    rows = await conn.fetch(
+        _INSERT,
+        [draft.group.workspace_id for draft in drafts],
+        [draft.group.recipient for draft in drafts],
+        [event.type for event in first_events],
+        [draft.most_severe.facts.severity for draft in drafts],
+        [event.subject for event in first_events],
+        [_read_id(event, "run_id") for event in first_events],
+        [draft.items[0].facts.target_id for draft in drafts],
+        [encode_json(event.data) for event in first_events],
+        [draft.group.digest_key for draft in drafts],
+        [draft.is_digest for draft in drafts],
+        [len(draft.items) for draft in drafts],
+        [draft.event_ids for draft in drafts],
+        [draft.items[-1].event.time for draft in drafts],
+        *await _load_texts(conn, drafts),
+    )
+    created = [
+        envelope(
+            EVENT_CATALOG.notification.created,
+            NotificationPayload(notification_id=row["id"], cause=row["type"]),
+            workspace_id=row["workspace_id"],
+            subject=names.notification_subject(row["id"]),
+        )
+        for row in rows
+    ]
+    await outbox.insert(conn, created)
+
+
+def _read_id(event: Envelope, field: str) -> UUID | None:
+    value = event.data.get(field)
+    try:
+        return UUID(str(value)) if value else None
+    except ValueError:
+        return None

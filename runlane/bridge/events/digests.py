@@ -1,0 +1,64 @@
+"""Rules for an event's severity, and for combining similar events into one digest.
+
+The rules apply both to users' notifications and to chat integrations. Events are similar if they
+have the same type and belong to the same run. In each time window, the first few similar events are sent
+individually. The rest are sent as one digest, which has the severity of its most severe event and lists its
+worst findings. The announcement of a critical finding is never part of a digest.
+
+Source: event bridge specification.
+"""
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Final, get_args
+
+from runlane.bridge.events import EVENT_POLICY, Severity
+from runlane.bridge.events.payloads.base import FindingSeverity
+
+DIGEST_THRESHOLD: Final = 20
+DIGEST_WINDOW: Final = timedelta(minutes=1)
+
+ANNOUNCEMENTS: Final = ("vulnerability.detected", "vulnerability.reopened")
+"""The event types that say that a finding needs attention."""
+
+SEVERITY_ORDER: Final = tuple(Severity)
+"""All severities, lowest first."""
+
+
+def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
+    """Return how many new events to send as separate messages. The rest go into one digest.
+
+    In a burst of similar events, only the first `DIGEST_THRESHOLD` are sent separately.
+
+    Args:
+        events: The number of new events.
+        recent: The number of earlier events in the same burst.
+        is_bulk: Whether a bulk action, such as cancelling a run, caused the events. If so, the result is 0.
+        is_digest_open: Whether the burst already has a digest. If so, the result is 0.
+    """
+    if is_digest_open or is_bulk:
+        return 0
+    return min(events, max(0, DIGEST_THRESHOLD - recent))
+
+
+def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
+    """Return an event's severity.
+
+    An event about a vulnerability has the severity of that vulnerability. Any other event has the default
+    severity of its event type.
+    """
+    severity = data.get("severity")
+    if event_type.startswith("vulnerability.") and severity in get_args(FindingSeverity):
+        return Severity(str(severity))
+    policy = EVENT_POLICY.get(event_type)
+    return policy.severity if policy else Severity.NONE
+
+
+def is_always_individual(event_type: str, data: Mapping[str, object]) -> bool:
+    """Return whether an event is sent separately in any burst, and does not count towards the threshold."""
+    return event_type in ANNOUNCEMENTS and get_severity(event_type, data) is Severity.CRITICAL
+
+
+def severities_from(minimum: Severity) -> tuple[Severity, ...]:
+    """Return `minimum` and all higher severities."""
+    return SEVERITY_ORDER[SEVERITY_ORDER.index(minimum) :]

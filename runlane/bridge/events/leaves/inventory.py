@@ -1,0 +1,143 @@
+"""Event types for targets, assets, findings and issues."""
+
+from typing import Final
+
+from runlane.bridge.events.leaf import Branch, audited, transient
+from runlane.bridge.events.payloads import administration as admin
+from runlane.bridge.events.payloads import inventory
+from runlane.bridge.events.policy import Severity
+
+_AUDIT: Final = "runlane.bridge.bus.audit"
+_MERGE: Final = "runlane.inventory.events"
+_SCANS: Final = "runlane.registry.runs.events"
+_TRIAGE: Final = "runlane.inventory.triage"
+
+
+class _TargetScan(Branch):
+    started: Final = transient("target.scan.started", inventory.TargetScanPayload, Severity.NONE, _SCANS)
+    completed: Final = transient(
+        "target.scan.completed", inventory.TargetScanPayload, Severity.INFO, _SCANS, outbound=True
+    )
+    failed: Final = transient(
+        "target.scan.failed", inventory.TargetScanPayload, Severity.MEDIUM, _SCANS, outbound=True
+    )
+
+
+class TargetEvents(Branch):
+    created: Final = audited(
+        "target.created",
+        inventory.TargetCreated,
+        Severity.INFO,
+        "runlane.inventory.targets.service",
+        outbound=True,
+    )
+    updated: Final = audited("target.updated", admin.TargetUpdated, Severity.NONE, _AUDIT)
+    deleted: Final = audited(
+        "target.deleted",
+        admin.TargetDeleted,
+        Severity.LOW,
+        "runlane.inventory.targets.service",
+        outbound=True,
+    )
+    scan: Final = _TargetScan()
+
+
+class _AssetService(Branch):
+    discovered: Final = transient(
+        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, outbound=True
+    )
+    closed: Final = transient("asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _MERGE)
+
+
+class _AssetPort(Branch):
+    opened: Final = transient(
+        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _MERGE, outbound=True
+    )
+    closed: Final = transient("asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _MERGE)
+
+
+class _AssetUrl(Branch):
+    discovered: Final = transient("asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE)
+
+
+class _AssetTechnology(Branch):
+    detected: Final = transient(
+        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE
+    )
+    removed: Final = transient(
+        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _MERGE
+    )
+
+
+class _AssetCertificate(Branch):
+    expired: Final = transient(
+        "asset.certificate.expired", inventory.AssetCertificateExpired, Severity.MEDIUM, _MERGE, outbound=True
+    )
+
+
+class _AssetScreenshot(Branch):
+    captured: Final = transient(
+        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _MERGE
+    )
+
+
+class AssetEvents(Branch):
+    discovered: Final = transient(
+        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True
+    )
+    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE)
+    disappeared: Final = transient(
+        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True
+    )
+    deleted: Final = audited(
+        "asset.deleted",
+        inventory.AssetDeleted,
+        Severity.LOW,
+        "runlane.inventory.deletion",
+        outbound=True,
+    )
+    stale: Final = transient("asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True)
+    service: Final = _AssetService()
+    port: Final = _AssetPort()
+    url: Final = _AssetUrl()
+    technology: Final = _AssetTechnology()
+    certificate: Final = _AssetCertificate()
+    screenshot: Final = _AssetScreenshot()
+
+
+class _VulnerabilityStatus(Branch):
+    updated: Final = audited(
+        "vulnerability.status.updated",
+        inventory.VulnerabilityStatusUpdated,
+        Severity.INFO,
+        _TRIAGE,
+        outbound=True,
+    )
+
+
+class VulnerabilityEvents(Branch):
+    detected: Final = transient(
+        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
+    )
+    reopened: Final = transient(
+        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _MERGE, outbound=True
+    )
+    resolved: Final = transient(
+        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
+    )
+    unreachable: Final = transient(
+        "vulnerability.unreachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
+    )
+    reachable: Final = transient(
+        "vulnerability.reachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE
+    )
+    closed: Final = transient(
+        "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRIAGE, outbound=True
+    )
+    updated: Final = transient(
+        "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True
+    )
+    bulk_updated: Final = audited(
+        "vulnerability.bulk_updated", inventory.VulnerabilitiesUpdated, Severity.INFO, _TRIAGE, outbound=True
+    )
+    status: Final = _VulnerabilityStatus()

@@ -1,0 +1,81 @@
+"""Payloads of workflow run, project and statistics events."""
+
+from uuid import UUID
+
+from runlane.bridge.events.payloads.base import Count, Payload, Text
+
+
+class ProjectPayload(Payload):
+    """The project that an event refers to."""
+
+    project_id: UUID
+    name: Text
+
+
+class ProjectAssets(ProjectPayload):
+    """Assets were added to or removed from a project. `sample` holds the ids of up to 100 of them."""
+
+    assets: Count
+    sample: tuple[UUID, ...]
+
+
+class ProjectTriggerMatched(ProjectPayload):
+    """New assets in a project matched a trigger.
+
+    `definition_id` identifies the scan definition that contains the trigger. `cause` is the type of the event
+    that matched.
+    """
+
+    cause: Text
+    definition_id: UUID
+
+
+class ProjectRun(ProjectPayload):
+    """A project's run started, completed or failed."""
+
+    run_id: UUID
+    reason: Text | None
+
+
+class StatisticSnapshotCreated(Payload):
+    """A workspace's statistics were saved for a UTC day."""
+
+    day: Text
+    taken_at: Text
+
+
+class RunPayload(Payload):
+    """A scan run changed state.
+
+    `kind` says how the run was started, and `reason` explains a failure or cancellation.
+    """
+
+    run_id: UUID
+    name: Text
+    kind: Text
+    reason: Text | None
+
+
+class StepPayload(Payload):
+    """A step of a scan run completed, failed, was cancelled, or was skipped for lack of a step it needs."""
+
+    run_id: UUID
+    step_id: Text
+    tool_id: Text
+    jobs_total: Count
+    jobs_failed: Count
+
+
+class TriggerStopped(Payload):
+    """A trigger matched events, but its scan was not started.
+
+    `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
+    is the type of one matching event, and `run_id` is the run that emitted that event.
+    """
+
+    definition_id: UUID
+    name: Text
+    cause: Text
+    reason: Text
+    targets: Count
+    run_id: UUID | None

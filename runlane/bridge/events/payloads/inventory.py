@@ -1,0 +1,207 @@
+"""Payloads of target, asset, finding and issue events."""
+
+from typing import Annotated
+from uuid import UUID
+
+from pydantic import Field
+
+from runlane.bridge.events.payloads.base import Count, FindingSeverity, Payload, Text
+
+Port = Annotated[int, Field(ge=1, le=65535)]
+
+
+class TargetScanPayload(Payload):
+    """A run started or finished scanning one target."""
+
+    target_id: UUID
+    run_id: UUID
+    reason: Text | None
+
+
+class AssetPayload(Payload):
+    """The asset that an event refers to."""
+
+    asset_id: UUID
+    target_id: UUID
+    value: Text
+
+
+class AssetDeleted(AssetPayload):
+    """An asset was deleted with its services, URLs, screenshots and findings."""
+
+    reason: Text | None
+
+
+class AssetUpdated(AssetPayload):
+    """An asset changed. `changes` lists the changed fields."""
+
+    changes: tuple[Text, ...]
+    run_id: UUID | None
+
+
+class AssetStale(AssetPayload):
+    """An asset, or some of its services, URLs or findings, became stale.
+
+    A record becomes stale when no recent scan has seen it. `includes_asset` is true if the asset itself
+    became stale.
+    """
+
+    includes_asset: bool
+    services: Count
+    urls: Count
+    findings: Count
+
+
+class AssetServicePayload(Payload):
+    """A previously discovered service no longer responds."""
+
+    service_id: UUID
+    asset_id: UUID
+    value: Text
+    port: Port
+    protocol: Text
+
+
+class AssetPortClosed(Payload):
+    """A port that used to be open is now closed."""
+
+    asset_id: UUID
+    address: Text
+    port: Port
+    protocol: Text
+
+
+class AssetCertificateExpired(Payload):
+    """A service presented an expired certificate."""
+
+    service_id: UUID
+    asset_id: UUID
+    subject: Text
+    expired_at: Text
+    run_id: UUID
+
+
+class AssetScreenshotCaptured(Payload):
+    """A screenshot of a service was captured."""
+
+    service_id: UUID
+    asset_id: UUID
+    run_id: UUID
+
+
+class VulnerabilityPayload(Payload):
+    """The finding that an event refers to."""
+
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: Text
+    severity: FindingSeverity
+
+
+class VulnerabilityChanged(VulnerabilityPayload):
+    """A scan or the end of a period changed the status of a finding."""
+
+    run_id: UUID | None = None
+
+
+class VulnerabilityStatusUpdated(VulnerabilityPayload):
+    """An operator changed the status of a finding."""
+
+    before: Text
+    after: Text
+    reason: Text | None
+
+
+class VulnerabilityUpdated(VulnerabilityPayload):
+    """An operator commented on a finding, or changed its assignee, due date, severity or expiry."""
+
+    changes: tuple[Text, ...]
+    comment: Text | None
+
+
+class VulnerabilitiesUpdated(Payload):
+    """An operator changed the status of several findings at once."""
+
+    vulnerabilities: Count
+    after: Text
+    reason: Text | None
+
+
+class TargetCreated(Payload):
+    """A target, such as a domain or IP address, was created. `network_id` is set for internal targets."""
+
+    target_id: UUID
+    kind: Text
+    value: Text
+    network_id: UUID | None
+
+
+class AssetDiscovered(Payload):
+    """A new asset, such as a subdomain, was added to the inventory."""
+
+    asset_id: UUID
+    target_id: UUID
+    value: Text
+    run_id: UUID
+
+
+class AssetServiceDiscovered(Payload):
+    """A service was discovered on a port of an asset."""
+
+    service_id: UUID
+    asset_id: UUID
+    value: Text
+    port: Port
+    protocol: Text
+    run_id: UUID | None = None
+
+
+class AssetPortOpened(Payload):
+    """A port is now open. Previously it was closed or had never been seen."""
+
+    asset_id: UUID
+    address: Text
+    port: Port
+    protocol: Text
+    run_id: UUID | None = None
+
+
+class AssetUrlDiscovered(Payload):
+    """A URL of an asset was seen for the first time."""
+
+    url_id: UUID
+    asset_id: UUID
+    url: Text
+    run_id: UUID | None = None
+
+
+class AssetTechnologyDetected(Payload):
+    """A new technology or version was detected on a service."""
+
+    service_id: UUID
+    name: Text
+    version: Text | None
+    run_id: UUID | None = None
+
+
+class AssetTechnologyRemoved(Payload):
+    """A technology, such as nginx, is no longer detected on a service, or the service's port has closed."""
+
+    service_id: UUID
+    name: Text
+    version: Text | None
+
+
+class VulnerabilityDetected(Payload):
+    """A finding is new, or an open one has become more severe. The event has the finding's severity.
+
+    `previous_severity` is set if a scan, an import or a user raised the severity.
+    """
+
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: Text
+    severity: FindingSeverity
+    url: Text | None
+    run_id: UUID | None = None
+    previous_severity: FindingSeverity | None = None

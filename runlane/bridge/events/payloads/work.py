@@ -1,0 +1,75 @@
+"""Payloads of work item events."""
+
+from uuid import UUID
+
+from runlane.bridge.events.payloads.base import Count, ErrorName, Payload, Text
+
+
+class WorkItemPayload(Payload):
+    """The work item that an event refers to. `attempt` is the number of times it has been claimed."""
+
+    item_id: UUID
+    kind: Text
+    attempt: Count
+
+
+class WorkItemDone(WorkItemPayload):
+    """A work item completed.
+
+    `is_late` is true if the worker finished after losing its claim on the item, for example because the lease
+    had expired.
+    """
+
+    is_late: bool
+
+
+class WorkItemFailed(WorkItemPayload):
+    """A work item failed permanently, for a `reason` such as `timeout`.
+
+    `epoch` is the number of times that the item has been retried manually. `error_type` is the class of the
+    handler's exception, if there was one. The message is in `last_error` of `GET /v1/work-items/{item_id}`.
+    """
+
+    reason: Text
+    error_type: ErrorName
+    error_code: ErrorName
+    failures: Count
+    epoch: Count
+
+
+class WorkItemRetried(WorkItemPayload):
+    """A work item was requeued after a transient failure, or manually (`is_by_hand`).
+
+    `run_after` is its earliest start time (RFC 3339), or null to start immediately.
+    """
+
+    is_by_hand: bool
+    failures: Count
+    run_after: Text | None
+    error_type: ErrorName
+    error_code: ErrorName
+
+
+class WorkItemReleased(WorkItemPayload):
+    """A running work item returned to the queue without using up a retry.
+
+    Either its worker gave it back or the worker's lease on it expired.
+    """
+
+    outcome: Text
+
+
+class WorkItemCancelled(WorkItemPayload):
+    """A work item was cancelled. If its worker still submits a result, that result is discarded."""
+
+    reason: Text | None
+
+
+class WorkItemEmitted(WorkItemPayload):
+    """A custom event that a user's code created while processing a work item.
+
+    The user's code chooses `name` and `data`. The event is published when the work item completes.
+    """
+
+    name: Text
+    data: dict[str, object]

@@ -1,0 +1,1 @@
+"""Clients of Temporal, the object store and outside HTTP services."""

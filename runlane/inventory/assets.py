@@ -1,0 +1,330 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Creation and updating of assets from targets, subdomain records and names in certificates and links."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+from uuid import UUID
+
+import orjson
+
+from runlane.bridge.events import Envelope
+from runlane.core.addresses import parse_address
+from runlane.core.hosts import is_under
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.containment import contained_sql, containing_sql
+from runlane.inventory import events, history
+from runlane.inventory.cascade import cascade_closures
+from runlane.inventory.events import asset_discovered
+from runlane.inventory.observations import (
+    MISSES_TO_CLOSE,
+    MergeJob,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
+    chunks,
+    columns,
+    deduplicate,
+    read_ahead,
+    zone_coverage,
+)
+from runlane.inventory.subjects import PinnedTarget, pin_targets
+from runlane.inventory.targets.selection import targets_by_id_sql
+from runlane.inventory.upserts import (
+    array_literal,
+    assign_sql,
+    entry_presence_sql,
+    to_json,
+)
+from runlane.scanning.tools.records import MAX_KNOWN_NAMES, SubdomainRecord
+from runlane.scanning.tools.targets import TargetKind
+
+# OFFSET 0 forces one lookup per asset, whatever the statistics say about the workspace.
+_ENSURE: Final = f"""
+WITH target AS (
+  SELECT id, kind, value, network_id FROM ({targets_by_id_sql("$2")}) chosen
+), own AS (
+  SELECT id AS target_id, value, network_id,
+         CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{{}}'::inet[] END AS addresses
+  FROM target
+  WHERE kind <> 'cidr'
+  UNION ALL
+  SELECT id, host(address), network_id, ARRAY[address]
+  FROM (SELECT id, network_id, host(network(value::cidr))::inet + step AS address
+        FROM target, generate_series(0, (1 << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END
+                                               - masklen(value::cidr))) - 1) AS step
+        WHERE kind = 'cidr') AS inside
+)
+INSERT INTO assets (workspace_id, target_id, run_id, value, network_id, addresses, first_seen, last_seen,
+                    created_at)
+SELECT $1, target_id, $3, value, network_id, addresses, statement_timestamp(), statement_timestamp(),
+       coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $3), clock_timestamp())
+FROM own, runlane_path(network_id, value) AS own_path
+WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $1 AND a.path = own_path OFFSET 0)
+ORDER BY value, network_id
+ON CONFLICT (workspace_id, path) DO NOTHING
+RETURNING id, target_id, value
+"""
+
+# A name without records comes from a passive source, which says nothing about its addresses.
+_IS_RESOLVED: Final = "excluded.last_seen >= a.last_seen AND excluded.records <> '{}'"
+
+_UPSERT: Final = f"""
+INSERT INTO assets AS a (workspace_id, target_id, run_id, value, network_id, records, addresses,
+                         first_seen, last_seen)
+SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.network_id, r.records::jsonb,
+       r.addresses::inet[], r.first_seen, r.last_seen
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::uuid[], $6::text[], $7::text[],
+            $8::timestamptz[], $9::timestamptz[])
+  AS r (workspace_id, target_id, run_id, value, network_id, records, addresses, first_seen, last_seen)
+ORDER BY r.workspace_id, r.value, r.network_id
+ON CONFLICT (workspace_id, path) DO UPDATE SET
+  {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
+  {entry_presence_sql("a", "gone_at")}
+RETURNING a.workspace_id, a.id, a.target_id, a.network_id, a.value, a.last_seen AS at,
+          old.id IS NULL AS is_new, old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
+"""
+
+_IS_PRIMARY: Final = """EXISTS (
+  SELECT FROM targets WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0)"""
+
+# The first miss already drops the addresses, because they may have a new owner.
+_CLOSE: Final = f"""
+WITH job AS (
+  SELECT job.*, t.network_id, t.path, t.path_end
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[])
+    WITH ORDINALITY AS job (workspace_id, target_id, run_id, observed_at, zone, absent, number)
+  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = job.target_id OFFSET 0) t
+), covered AS (
+  SELECT a.id, job.number, job.run_id, job.observed_at
+  FROM job
+  CROSS JOIN {contained_sql("job")} a
+  WHERE job.zone IS NOT NULL AND NOT {_IS_PRIMARY} AND a.last_seen < job.observed_at
+    AND (a.value = job.zone OR right(a.value, length(job.zone) + 1) = '.' || job.zone)
+  UNION
+  SELECT a.id, job.number, job.run_id, job.observed_at
+  FROM job
+  CROSS JOIN jsonb_array_elements_text(job.absent::jsonb) AS n (name)
+  JOIN assets a ON a.workspace_id = job.workspace_id AND a.path = runlane_path(job.network_id, n.name)
+  WHERE a.last_seen < job.observed_at
+), missing AS (
+  SELECT id, count(*)::int AS misses, max(observed_at) AS observed_at,
+         (array_agg(run_id ORDER BY observed_at DESC))[1] AS run_id
+  FROM covered GROUP BY id
+), counted AS (
+  UPDATE assets a
+  SET missed = a.missed + m.misses, addresses = '{{}}',
+      gone_at = CASE WHEN a.missed + m.misses >= $7 THEN m.observed_at END
+  FROM missing m
+  WHERE a.id = m.id AND a.gone_at IS NULL
+  RETURNING a.workspace_id, a.id, a.target_id, a.value, a.gone_at AS at, m.run_id
+)
+SELECT * FROM counted WHERE at IS NOT NULL
+"""
+
+_ADD_MENTIONED: Final = f"""
+INSERT INTO assets (workspace_id, target_id, run_id, value, network_id, first_seen, last_seen)
+SELECT r.workspace_id, outermost.id, r.run_id, r.value, t.network_id, r.at, r.at
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::timestamptz[])
+  AS r (workspace_id, target_id, run_id, value, at)
+JOIN targets t ON t.workspace_id = r.workspace_id AND t.id = r.target_id
+CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("t")} o ORDER BY o.path LIMIT 1) outermost
+ORDER BY r.value, t.network_id, r.at
+ON CONFLICT (workspace_id, path) DO NOTHING
+RETURNING workspace_id, run_id, id, target_id, value
+"""
+
+_CONFIRM: Final = f"""
+UPDATE assets a SET stale_at = NULL, gone_at = NULL, missed = 0
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[]) AS job (workspace_id, asset_id, run_id, at)
+WHERE a.workspace_id = job.workspace_id AND a.id = job.asset_id
+  AND coalesce(a.gone_at, a.stale_at) < job.at AND (a.gone_at IS NULL OR {_IS_PRIMARY})
+  AND EXISTS (SELECT FROM asset_services s
+              WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.last_seen >= job.at)
+RETURNING a.workspace_id, a.id, a.target_id, a.value, job.at, job.run_id, old.gone_at IS NOT NULL AS is_back
+"""
+
+_KNOWN_NAMES: Final = f"""
+SELECT t.id, ARRAY(
+  SELECT a.value FROM {contained_sql("t")} a WHERE a.enabled
+  ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $3) AS names
+FROM targets t
+WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.kind = 'domain'
+"""
+
+_Key: TypeAlias = tuple[UUID, UUID | None, str]
+"""An asset's workspace, network and value."""
+
+
+async def ensure_primary_assets(
+    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
+) -> list[Envelope]:
+    """Add each target's own host name or IP addresses to the inventory, unless they are already there.
+
+    A domain or IP address becomes one asset. A CIDR range becomes one asset per address.
+
+    Returns:
+        One discovery event per new asset, for the caller to publish. The events name the run `run_id`, so
+        none are built if it is None.
+    """
+    # New assets get the run's creation time, because a step ignores assets created after its start.
+    rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
+    if run_id is None:
+        return []
+    return [asset_discovered(workspace_id, run_id, row["id"], row["target_id"], row["value"]) for row in rows]
+
+
+async def list_known_names(
+    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
+) -> dict[UUID, list[str]]:
+    """Return the known host names of each domain, by target ID.
+
+    A scan uses the list to check that the names still resolve. Each list has at most `MAX_KNOWN_NAMES` names.
+    The least recently seen come first, so that successive scans eventually check them all. Names that are
+    marked as gone come last.
+    """
+    rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
+    return {row["id"]: row["names"] for row in rows}
+
+
+async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Create assets for new host names found in certificates and links (`tracker.mentions`).
+
+    An existing asset is not marked as seen again, because a mention does not prove that the name still
+    exists.
+    """
+    rows = [
+        (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
+        for job in jobs
+        for name in tracker.mentions.get((job.job_id, job.target_id), ())
+    ]
+    if rows:
+        tracker.events += [asset_discovered(*row) for row in await conn.fetch(_ADD_MENTIONED, *columns(rows))]
+
+
+async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Clear the "stale" or "gone" mark of each host on which these jobs found a responding service.
+
+    The "gone" mark is cleared only for a target's own host, such as `example.com`. A discovered subdomain,
+    such as `www.example.com`, stays marked as gone.
+    """
+    rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
+    for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
+        if row["is_back"]:
+            tracker.events.append(
+                events.asset_reappeared(query.to_row(row, events.AssetChange), row["run_id"])
+            )
+
+
+async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Create or update an asset for each host name that these subdomain discovery jobs found.
+
+    The target's own name gets an asset even if no job reported it. Names outside the target's domain are
+    skipped, so that an untrusted worker cannot widen the scan's scope.
+    """
+    targets = await pin_targets(conn, jobs)
+    absent: dict[UUID, list[str]] = defaultdict(list)
+    async for chunk in read_ahead(chunks(jobs, SubdomainRecord)):
+        seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
+        for job, record in chunk:
+            target = targets.get(job.target_id) if job.target_id is not None else None
+            is_inside = target and target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
+            if target is None or not is_inside:
+                tracker.count_outside(job)
+                continue
+            tracker.count_accepted(job, record.name)
+            if record.absent:
+                absent[job.job_id].append(record.name)
+            else:
+                seen.append(((job.workspace_id, target.network_id, record.name), job, record))
+        if seen:
+            ids = await _upsert(conn, deduplicate(seen, _rank), tracker)
+            await history.record_assets(conn, ((ids[key], job, record) for key, job, record in seen))
+            await tracker.flush()
+    for workspace_id, run_id, target_ids in _by_run(jobs, targets):
+        tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
+    await _close(conn, jobs, absent, tracker)
+
+
+async def _upsert(
+    conn: Connection, unique: dict[_Key, Observation[SubdomainRecord]], tracker: MergeTracker
+) -> dict[_Key, UUID]:
+    values = [_row(key, observed) for key, observed in unique.items()]
+    upserted = await conn.fetch(_UPSERT, *columns(values))
+    rows = {(row["workspace_id"], row["network_id"], row["value"]): row for row in upserted}
+
+    def build_events() -> None:
+        for key, row in rows.items():
+            if row["is_new"]:
+                job = unique[key].oldest
+                tracker.count_new(job)
+                tracker.events.append(
+                    asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
+                )
+            elif row["is_back"]:
+                change = query.to_row(row, events.AssetChange)
+                tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
+
+    tracker.defer(build_events)
+    return {key: row["id"] for key, row in rows.items()}
+
+
+async def _close(
+    conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
+) -> None:
+    """Mark a host name as gone once repeated scans have found that it no longer exists.
+
+    Each job that finds a name to be nonexistent increments the `missed` column of the name's asset. The asset
+    is marked as gone when `missed` reaches `MISSES_TO_CLOSE`.
+
+    `absent` lists the nonexistent names by job ID. If a job listed a whole DNS zone by a zone transfer, any
+    known name that is missing from that zone counts as nonexistent too.
+    """
+    rows: list[tuple[object, ...]] = []
+    for job in jobs:
+        zone = zone_coverage(job.coverage) if can_prove_absence(job) else None
+        names = absent.get(job.job_id, [])
+        if zone or names:
+            rows.append((job.workspace_id, job.target_id, job.run_id, job.observed_at, zone, to_json(names)))
+    if rows:
+        gone = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += [events.asset_disappeared(query.to_row(row, events.AssetChange)) for row in gone]
+        await cascade_closures(
+            conn, [(row["workspace_id"], row["id"], row["run_id"]) for row in gone], tracker
+        )
+
+
+def _rank(record: SubdomainRecord) -> tuple[object, ...]:
+    return (sorted(record.records.items()),)
+
+
+def _row(key: _Key, observed: Observation[SubdomainRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    return (
+        job.workspace_id,
+        observed.oldest.target_id,
+        observed.oldest.run_id,
+        record.name,
+        key[1],
+        orjson.dumps(record.records).decode(),
+        _addresses(record),
+        observed.oldest.observed_at,
+        job.observed_at,
+    )
+
+
+def _addresses(record: SubdomainRecord) -> str:
+    """Format a record's IP addresses as a PostgreSQL array literal, omitting values that are not valid."""
+    parsed = (parse_address(value) for value in record.addresses)
+    return array_literal(address for address in parsed if address is not None)
+
+
+def _by_run(
+    jobs: Sequence[MergeJob], targets: dict[UUID, PinnedTarget]
+) -> list[tuple[UUID, UUID, list[UUID]]]:
+    grouped: dict[tuple[UUID, UUID], set[UUID]] = {}
+    for job in jobs:
+        if job.target_id in targets:
+            grouped.setdefault((job.workspace_id, job.run_id), set()).add(job.target_id)
+    return [(workspace_id, run_id, sorted(ids)) for (workspace_id, run_id), ids in sorted(grouped.items())]

@@ -1,0 +1,110 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Closing of the inventory entries that belong to a vanished host or a closed service.
+
+For example, when a host no longer exists, its services, URLs and technologies are closed too, and its
+findings become unreachable. An entry stays open if a scan saw it after its host or service closed. If the
+host or service comes back, each entry stays closed until a scan sees it again.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.db.query import to_row
+from runlane.inventory import events
+from runlane.inventory.observations import MergeTracker, columns
+from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.triage import IS_OPEN
+
+_ASSETS: Final = """unnest($1::uuid[], $2::uuid[]) AS k (workspace_id, id)
+JOIN assets a ON a.workspace_id = k.workspace_id AND a.id = k.id"""
+
+_OF_ASSET: Final = f"o.workspace_id = a.workspace_id AND {of_asset_sql('o', 'a.id')}"
+
+_AFFECTED: Final = f"""
+SELECT a.workspace_id, a.id FROM {_ASSETS}
+WHERE a.gone_at IS NOT NULL OR EXISTS (
+  SELECT FROM asset_services s
+  WHERE s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.closed_at IS NOT NULL OFFSET 0)
+"""
+
+_CLOSE_PORTS, _CLOSE_SERVICES = (
+    f"""
+UPDATE {table} o SET closed_at = a.gone_at
+FROM {_ASSETS}
+WHERE {_OF_ASSET} AND o.closed_at IS NULL
+  AND o.last_seen < a.gone_at
+RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at, a.value
+"""
+    for table in ("ports", "asset_services")
+)
+
+# Subqueries force one index lookup per row. With outdated statistics, a join compares every service of an
+# asset with every entry.
+_SERVICE_CLOSED_AT: Final = "(SELECT s.closed_at FROM asset_services s WHERE s.id = o.service_id)"
+
+_PARENT_CLOSED_AT: Final = """GREATEST(a.gone_at, (
+  SELECT s.closed_at FROM asset_services s
+  WHERE s.workspace_id = o.workspace_id AND s.asset_id = o.asset_id AND s.port = o.port
+    AND s.protocol = o.protocol))"""
+
+_CLOSE_URLS: Final = f"""
+UPDATE urls o SET gone_at = GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
+FROM {_ASSETS}
+WHERE {_OF_ASSET} AND o.gone_at IS NULL
+  AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
+"""
+
+# A finding that a user reopened after the closure keeps its status. Matching updates exposures.
+_MARK_UNREACHABLE: Final = f"""
+UPDATE vulnerabilities o SET status = 'unreachable', unreachable_at = {_PARENT_CLOSED_AT}, triage = NULL,
+  status_reason = CASE WHEN a.gone_at IS NULL THEN 'Port ' || o.port || ' is closed.'
+                       ELSE 'The name no longer resolves.' END
+FROM {_ASSETS}
+WHERE {_OF_ASSET} AND o.{IS_OPEN} AND o.verdict IS NULL
+  AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
+RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity,
+          o.unreachable_at AS at
+"""
+
+_REMOVE_TECHNOLOGIES: Final = f"""
+UPDATE technologies o SET gone_at = {_SERVICE_CLOSED_AT}
+WHERE o.id = ANY (ARRAY(
+  SELECT t.id FROM {_ASSETS}
+  JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
+  CROSS JOIN LATERAL (
+    SELECT t.id FROM technologies t
+    WHERE t.workspace_id = s.workspace_id AND t.service_id = s.id AND t.gone_at IS NULL
+      AND t.last_seen < s.closed_at
+    OFFSET 0) t))
+RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
+"""
+
+
+async def cascade_closures(
+    conn: Connection, assets: Iterable[tuple[UUID, UUID, UUID]], tracker: MergeTracker
+) -> None:
+    """Close the services, URLs, findings and technologies that belong to vanished hosts or closed services.
+
+    `assets` lists the hosts to check, as `(workspace_id, asset_id, run_id)`. The `run_id` is used in the
+    events about findings. The caller must have locked the assets' targets with `lock_subjects`.
+    """
+    # Hosts and services that closed earlier are checked too, because a delayed scan result may have added
+    # entries to them since.
+    runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
+    affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []
+    if not affected:
+        return
+    keys = columns([tuple(row) for row in affected])
+    for row in await conn.fetch(_CLOSE_PORTS, *keys):
+        tracker.events.append(events.port_closed(to_row(row, events.PortChange)))
+    for row in await conn.fetch(_CLOSE_SERVICES, *keys):
+        tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
+    await conn.execute(_CLOSE_URLS, *keys)
+    for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
+        run_id = runs[row["workspace_id"], row["asset_id"]]
+        change = to_row(row, events.FindingChange)
+        tracker.events.append(events.vulnerability_changed(change, run_id, "open", "unreachable"))
+    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
+        tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))

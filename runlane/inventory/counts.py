@@ -1,0 +1,103 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Counts of findings by severity for the hosts, services and runs on one page of a list."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.inventory.triage import IS_OPEN
+from runlane.scanning.tools.records import RecordSeverity
+
+MAX_COUNTED: Final = 1_000
+"""The number of findings after which a count stops, so that its cost does not grow with the inventory."""
+
+IS_COUNTED: Final = f"v.{IS_OPEN} AND v.verdict IS DISTINCT FROM 'possible'"
+"""The SQL condition for the findings `v` in severity totals. A patched host can have `possible` exposures."""
+
+Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
+"""For each id, the number of findings by severity."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostName:
+    id: UUID
+    value: str
+
+
+_OPEN: Final = f"""
+SELECT key, v.effective_severity, count(*)
+FROM unnest($2::uuid[]) AS a (id),
+     LATERAL (SELECT service_id, effective_severity FROM vulnerabilities v
+              WHERE workspace_id = $1 AND asset_id = a.id AND {IS_COUNTED} OFFSET 0) v,
+     unnest(ARRAY[a.id, nullif(v.service_id, a.id)]) AS key
+WHERE key IS NOT NULL GROUP BY 1, 2
+"""
+
+# Uses the index run_observations_severity.
+_SEEN: Final = f"""
+SELECT r.id, s.name, (SELECT count(*) FROM (
+  SELECT FROM run_observations WHERE workspace_id = $1 AND run_id = r.id AND severity = s.name
+  ORDER BY observed_at LIMIT {MAX_COUNTED}) seen)
+FROM unnest($2::uuid[]) AS r (id), unnest($3::text[]) AS s (name)
+"""
+
+_NEW: Final = """
+SELECT o.run_id, o.severity, count(*) FROM run_observations o
+JOIN vulnerabilities v ON v.workspace_id = $1 AND v.id = o.entry_id AND v.run_id = $2
+WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 1, 2
+"""
+
+_WORST: Final = f"""
+SELECT id, value FROM (
+  SELECT a.id, a.value, v.severity_rank, {IS_COUNTED} AS is_counted FROM vulnerabilities v
+  JOIN assets a ON a.workspace_id = $1 AND a.id = v.asset_id
+  WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
+    SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL)
+  ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst
+WHERE is_counted
+GROUP BY id, value ORDER BY array_agg(severity_rank ORDER BY severity_rank DESC) DESC, value LIMIT $2
+"""
+
+_PORTS: Final = """
+SELECT a.id, ARRAY(
+  SELECT DISTINCT port FROM asset_services
+  WHERE workspace_id = $1 AND asset_id = a.id AND closed_at IS NULL ORDER BY port)
+FROM unnest($2::uuid[]) AS a (id)
+"""
+
+
+async def count_open(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> Counts:
+    """Count the open findings of assets, both by asset id and by the id of each of their services."""
+    return await _fetch(conn, _OPEN, workspace_id, list(set(asset_ids)))
+
+
+async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
+    """Count the findings that each run reported, before triage: up to `MAX_COUNTED` of each severity."""
+    return await _fetch(conn, _SEEN, workspace_id, run_ids, list(RecordSeverity))
+
+
+async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
+    """Count, by severity, the findings that a run was the first to report."""
+    return (await _fetch(conn, _NEW, workspace_id, run_id))[run_id]
+
+
+async def list_worst_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[HostName]:
+    """Rank hosts by critical findings, then high ones and so on, among the `MAX_COUNTED` riskiest."""
+    return await query.fetch_all(conn, _WORST, HostName, workspace_id, limit)
+
+
+async def get_open_ports(
+    conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]
+) -> dict[UUID, list[int]]:
+    return {row[0]: row[1] for row in await conn.fetch(_PORTS, workspace_id, asset_ids)}
+
+
+async def _fetch(conn: Connection, statement: str, *arguments: object) -> Counts:
+    counts: Counts = defaultdict(dict)
+    for key, severity, count in await conn.fetch(statement, *arguments):
+        counts[key][severity] = count
+    return counts

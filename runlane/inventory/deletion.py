@@ -1,0 +1,64 @@
+"""Deletion of an asset and everything that was found on it."""
+
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import delete, select
+
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.inventory import AssetDeleted
+from runlane.core import names
+from runlane.db import locks, query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.tables import asset_services, assets, screenshots
+from runlane.inventory.targets.overlaps import list_asset_targets
+from runlane.inventory.targets.service import lock_idle_target
+
+_HINT: Final = "List assets with `runlane asset list`."
+
+
+@dataclass(frozen=True, slots=True)
+class AssetDeletion:
+    id: UUID
+    target_id: UUID
+    value: str
+    screenshot_keys: list[str]
+
+
+async def delete_asset(
+    conn: Connection, workspace_id: UUID, asset_id: UUID, audit: AuditContext
+) -> AssetDeletion:
+    """Delete an asset with its ports, services, URLs, findings, exposures and screenshots. Its jobs are kept.
+
+    The caller deletes the objects in `screenshot_keys` after committing. If it crashes first, the
+    `screenshots` sweep deletes them.
+
+    Raises:
+        NotFound: `asset.not_found`.
+        Conflict: `target.busy`, an unfinished run includes a target that contains the asset.
+    """
+    key = {"workspace_id": workspace_id, "id": asset_id}
+    found = await query.fetch_value(conn, select(assets.c.target_id).filter_by(**key))
+    target_id = require_found(found, "asset", asset_id, _HINT)
+    await locks.lock_inventory(conn, [target_id])  # Before the target's row, as in a merge.
+    for containing_id in await list_asset_targets(conn, workspace_id, asset_id):
+        await lock_idle_target(conn, workspace_id, containing_id)
+    images = select(screenshots.c.object_key).join_from(screenshots, asset_services)
+    keys = await query.fetch_values(
+        conn, images.where(screenshots.c.workspace_id == workspace_id, asset_services.c.asset_id == asset_id)
+    )
+    deleted = await query.fetch_value(conn, delete(assets).filter_by(**key).returning(assets.c.value))
+    value = require_found(deleted, "asset", asset_id, _HINT)
+    event = envelope(
+        EVENT_CATALOG.asset.deleted,
+        AssetDeleted(asset_id=asset_id, target_id=target_id, value=value, reason=audit.clean_reason),
+        workspace_id=workspace_id,
+        subject=names.asset_subject(asset_id),
+        actor=audit.actor,
+    )
+    await outbox.insert(conn, [event])
+    return AssetDeletion(asset_id, target_id, value, keys)

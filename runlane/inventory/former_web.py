@@ -1,0 +1,122 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Inventory updates for services whose port is still open but no longer speaks HTTP.
+
+As soon as one scan reports this, the service's HTTP details are cleared, so that later steps do not treat it
+as a web service. After `MISSES_TO_CLOSE` scans have reported it, the service's URLs and technologies are
+marked as gone, and the findings at those URLs become unreachable.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.db.query import to_row
+from runlane.inventory import events, history
+from runlane.inventory.observations import (
+    MISSES_TO_CLOSE,
+    MergeJob,
+    MergeTracker,
+    can_prove_absence,
+    columns,
+    non_http_port,
+)
+from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.subjects import PinnedAsset, find_rescans
+from runlane.inventory.triage import IS_OPEN
+
+_SERVICES: Final = """
+SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at,
+       (array_agg(job.run_id ORDER BY job.at DESC))[1] AS run_id
+FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
+  AS job (workspace_id, asset_id, port, run_id, at)
+JOIN asset_services s ON s.workspace_id = job.workspace_id AND s.asset_id = job.asset_id
+  AND s.port = job.port AND s.protocol = 'tcp'
+GROUP BY s.id
+"""
+
+_CLEAR_SERVICES: Final = f"""
+UPDATE asset_services o
+SET (scheme, url, status, title, server, web_seen_at) = (NULL, NULL, NULL, NULL, NULL, NULL)
+FROM ({_SERVICES}) s
+WHERE o.id = s.id AND o.web_seen_at < s.at
+RETURNING o.id, o.asset_id, o.port
+"""
+
+
+def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
+    """Build an UPDATE that closes the URLs, technologies or findings of services that stopped speaking HTTP.
+
+    Each scan that gets a non-HTTP response increments `missed` in the service's rows of `table`. When
+    `missed` reaches `$6`, the row is closed by setting the timestamp column named by `closed_at`.
+
+    `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
+    scans' workspace IDs, asset IDs, ports, run IDs and times.
+    """
+    return f"""
+UPDATE {table} o SET {assignments}
+  missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= $6 THEN s.at END
+FROM ({_SERVICES}) s
+WHERE o.workspace_id = s.workspace_id AND o.{closed_at} IS NULL AND o.last_seen < s.at AND {condition}
+"""
+
+
+_OF_ASSET: Final = of_asset_sql("o", "s.asset_id")
+
+_CLOSE_URLS: Final = _count_misses_sql("urls", "gone_at", f"{_OF_ASSET} AND o.service_id = s.id")
+
+_REMOVE_TECHNOLOGIES: Final = (
+    _count_misses_sql("technologies", "gone_at", "o.service_id = s.id")
+    + "RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at"
+)
+
+_MARK_UNREACHABLE: Final = (
+    _count_misses_sql(
+        "vulnerabilities",
+        "unreachable_at",
+        f"{_OF_ASSET} AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
+        """status = CASE WHEN o.missed + s.misses >= $6 THEN 'unreachable' ELSE o.status END,
+           status_reason = 'Port ' || o.port || ' no longer speaks HTTP.', rechecked_at = s.at,
+           triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
+    )
+    + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, "
+    "o.unreachable_at AS at, s.run_id"
+)
+
+
+async def merge_former_web_services(
+    conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
+) -> None:
+    """Clear the stored HTTP details of the services that these jobs found to no longer speak HTTP."""
+    probes = [
+        (job, port)
+        for job in jobs
+        if job.asset_id and (asset := assets.get(job.asset_id)) and can_prove_absence(job) and not job.records
+        if (port := non_http_port(job.coverage, asset.hosts))
+    ]
+    await clear_web_details(conn, probes, tracker)
+
+
+async def clear_web_details(
+    conn: Connection, probes: Sequence[tuple[MergeJob, int]], tracker: MergeTracker
+) -> None:
+    """Record that each job found another protocol than HTTP on the given TCP port of its asset."""
+    if not probes:
+        return
+    rescans = await find_rescans(conn, [job for job, _ in probes])
+    misses = [*probes, *[each for each in probes if each[0].run_id in rescans] * (MISSES_TO_CLOSE - 1)]
+    keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in misses])
+    cleared = {(row["asset_id"], row["port"]): row["id"] for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
+    await conn.execute(_CLOSE_URLS, *keys, MISSES_TO_CLOSE)
+    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):
+        if row["at"] is not None:
+            tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
+    for row in await conn.fetch(_MARK_UNREACHABLE, *keys, MISSES_TO_CLOSE):
+        if row["at"] is not None:
+            change = to_row(row, events.FindingChange)
+            tracker.events.append(events.vulnerability_changed(change, row["run_id"], "open", "unreachable"))
+    if changed := [
+        (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
+    ]:
+        await history.record_non_http(conn, changed)
+    await history.record_absences(conn, [job for job, _ in probes])

@@ -1,0 +1,335 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The history of the assets, services and findings that each scan run saw, used to compare runs.
+
+The inventory tables hold only the current state, so the history is in `run_observations`. That table has a
+row for each entry that a run saw, and for each entry that the run found to have disappeared. It has no row
+for an entry that the run did not check. An unreachable host or a shorter port list therefore never looks like
+a change.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import Final
+from uuid import UUID
+
+from runlane.core.errors import Invalid
+from runlane.core.hosts import format_endpoint
+from runlane.db.connection import Connection, Record
+from runlane.db.containment import contained_sql
+from runlane.db.crud import require_found
+from runlane.inventory.comparison import Attributes, describe_changes, flatten
+from runlane.inventory.observations import MergeJob, columns
+from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.triage import IS_OPEN
+from runlane.scanning.tools.products import NON_WEB_SERVICES
+from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
+
+MAX_CHANGES: Final = 150_000
+
+
+class EntryKind(StrEnum):
+    ASSET = "asset"
+    SERVICE = "service"
+    FINDING = "finding"
+
+
+class ChangeType(StrEnum):
+    """The way in which an asset, service or finding changed between scans.
+
+    The change is `gone` as soon as one scan no longer finds the item. The inventory itself is more cautious:
+    it lists the item as present until two scans in a row have not found it.
+    """
+
+    NEW = "new"
+    RETURNED = "returned"
+    CHANGED = "changed"
+    GONE = "gone"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    change: ChangeType
+    kind: EntryKind
+    id: UUID
+    location: str
+    name: str | None
+    severity: str | None
+    detail: str | None
+    """A description of the change, for example `version: 9.2 → 9.6`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunDiff:
+    run_id: UUID
+    previous_run_id: UUID | None
+    """The base of the comparison, or else the latest earlier scan of any of the targets."""
+    changes: list[Change]
+
+
+_RECORD_SEEN: Final = """
+INSERT INTO run_observations AS o (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
+                                   observed_at)
+SELECT DISTINCT ON (run_id, entry_id)
+  workspace_id, run_id, entry_id, asset_id, CASE WHEN entry_id = asset_id THEN 'asset' ELSE $7 END, true,
+  attributes, observed_at
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[], $6::jsonb[])
+  AS r (workspace_id, run_id, observed_at, entry_id, asset_id, attributes)
+ORDER BY run_id, entry_id, attributes DESC
+ON CONFLICT (run_id, entry_id) DO UPDATE SET
+  is_present = true, attributes = o.attributes || excluded.attributes,
+  observed_at = GREATEST(o.observed_at, excluded.observed_at)
+"""
+
+# An entry is missing if it, its service or its asset has been missed. Being seen in the same run wins.
+_RECORD_ABSENCES: Final = f"""
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
+SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[])
+  AS job (workspace_id, run_id, observed_at, target_id, asset_id)
+CROSS JOIN LATERAL (
+  SELECT id, missed > 0 OR gone_at IS NOT NULL AS is_missing FROM assets
+  WHERE workspace_id = job.workspace_id AND id = job.asset_id
+  UNION ALL
+  SELECT a.id, true FROM targets t, {contained_sql("t")} a
+  WHERE job.asset_id IS NULL AND t.workspace_id = job.workspace_id AND t.id = job.target_id
+    AND (missed > 0 OR gone_at IS NOT NULL)
+) a
+CROSS JOIN LATERAL (
+  SELECT a.id, 'asset' AS kind WHERE a.is_missing
+  UNION ALL
+  SELECT s.id, 'service' FROM asset_services s
+  WHERE s.workspace_id = job.workspace_id AND {of_asset_sql("s", "a.id")}
+    AND (a.is_missing OR s.missed > 0 OR s.closed_at IS NOT NULL)
+  UNION ALL
+  SELECT v.id, 'finding' FROM vulnerabilities v LEFT JOIN asset_services s ON s.id = v.service_id
+  WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "a.id")}
+    AND (a.is_missing OR s.missed > 0 OR v.missed > 0
+         OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL)
+  OFFSET 0
+) entry
+WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o
+       WHERE o.entry_id = entry.id ORDER BY o.observed_at DESC LIMIT 1)
+ON CONFLICT (run_id, entry_id) DO NOTHING
+"""
+
+
+async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, SubdomainRecord]]) -> None:
+    """Add the host names that a run saw to the scan history. `seen` holds `(asset ID, job, record)`."""
+    rows = []
+    for asset_id, job, record in seen:
+        addresses = sorted(record.addresses)
+        rows.append(_row(job, asset_id, asset_id, {"addresses": addresses} if addresses else {}))
+    await conn.execute(_RECORD_SEEN, *columns(rows), EntryKind.ASSET)
+
+
+async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
+    """Add the open ports that a run saw to the scan history. `seen` holds `(service ID, job, record)`."""
+    entries = []
+    for service_id, job, record in seen:
+        attributes: Attributes = {}
+        if record.service == "http" or record.service in NON_WEB_SERVICES:  # Tools disagree about the others.
+            attributes["service"] = record.service
+        if record.product:
+            attributes[job.tool_id] = {"product": record.product, "version": record.version}
+        entries.append((service_id, job, attributes))
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
+
+
+async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, HttpRecord]]) -> None:
+    """Add a run's HTTP responses to the scan history. `seen` holds `(service ID, job, record)`."""
+    entries = []
+    for service_id, job, record in seen:
+        technologies = {
+            each.name: each.version
+            for each in sorted(record.technologies, key=lambda each: each.version or "")
+        }
+        attributes: Attributes = {
+            "status": record.status,
+            "server": record.server,
+            "technologies": technologies,
+        }
+        if not record.is_unfollowed_redirect:
+            attributes["title"] = record.title
+        entries.append((service_id, job, {job.tool_id: attributes}))
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
+
+
+async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, MergeJob]]) -> None:
+    """Record that a run found that the services with these IDs no longer speak HTTP."""
+    attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": {}}
+    entries = ((service_id, job, {"webprobe": attributes}) for service_id, job in services)
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
+
+
+async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, FindingRecord]]) -> None:
+    """Add the findings that a run saw to the scan history. `seen` holds `(finding ID, job, record)`."""
+    entries = ((finding_id, job, {"severity": record.severity}) for finding_id, job, record in seen)
+    await _record_with_assets(conn, EntryKind.FINDING, entries)
+
+
+async def _record_with_assets(
+    conn: Connection, kind: EntryKind, entries: Iterable[tuple[UUID, MergeJob, Mapping[str, object]]]
+) -> None:
+    """Record that a run saw these services or findings, and therefore also the assets that they are on."""
+    rows, jobs = [], {}
+    for entry_id, job, attributes in entries:
+        rows.append(_row(job, entry_id, job.asset_id, attributes))
+        jobs[job.job_id, job.asset_id] = job
+    rows += [_row(job, job.asset_id, job.asset_id, {}) for job in jobs.values()]
+    await conn.execute(_RECORD_SEEN, *columns(rows), kind)
+
+
+async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
+    """Record in the scan history which assets, services and findings have disappeared since the last scan.
+
+    Call this after the results of `jobs` have been written to the inventory tables.
+    """
+    await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
+
+
+def _row(job: MergeJob, *values: object) -> tuple[object, ...]:
+    return (job.workspace_id, job.run_id, job.observed_at, *values)
+
+
+_ATTRIBUTES: Final = """
+SELECT entry_id, attributes FROM run_observations
+WHERE workspace_id = $1 AND run_id = $2 AND entry_id = ANY ($3::uuid[])
+"""
+
+
+async def get_attributes(
+    conn: Connection, workspace_id: UUID, run_id: UUID, entry_ids: Sequence[UUID]
+) -> dict[UUID, Attributes]:
+    """Return, by ID, the attributes that a run recorded for these assets, services or findings."""
+    rows = await conn.fetch(_ATTRIBUTES, workspace_id, run_id, entry_ids)
+    return {row["entry_id"]: flatten(row["attributes"]) for row in rows}
+
+
+_UNCHECKED: Final = f"""
+SELECT v.effective_severity, count(DISTINCT v.id) FROM run_targets r
+JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
+JOIN targets t ON t.id = r.target_id
+JOIN {contained_sql("t")} a ON a.value = coalesce(h.host, a.value)
+JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
+WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
+  AND NOT v.check_id ^@ 'nmap:'  -- imported script output, which no scan rechecks
+  AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
+  AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
+       ORDER BY o.observed_at DESC LIMIT 1)
+GROUP BY 1
+"""
+
+
+async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
+    """Count, by severity, the open findings of earlier scans of a run's targets that it did not recheck."""
+    return {row[0]: row[1] for row in await conn.fetch(_UNCHECKED, workspace_id, run_id)}
+
+
+# An import's observations can be much older than its run.
+_OBSERVED_AT: Final = """
+SELECT coalesce((SELECT max(o.observed_at) FROM run_observations o WHERE o.run_id = h.id), h.created_at)
+FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2
+"""
+
+_PREVIOUS_RUN: Final = """
+SELECT h.id FROM job_histories h
+WHERE h.workspace_id = $1 AND h.kind <> 'import'
+  AND h.created_at < (SELECT created_at FROM job_histories WHERE workspace_id = $1 AND id = $2)
+  AND EXISTS (SELECT FROM run_targets theirs JOIN run_targets ours USING (target_id)
+              WHERE theirs.run_id = h.id AND ours.run_id = $2)
+ORDER BY h.created_at DESC
+LIMIT 1
+"""
+
+
+def _state_sql(run: str, until: str, other_run: str) -> str:
+    """Build a subquery for the state of an asset, service or finding (`e.entry_id`) as of a scan run.
+
+    The subquery selects one row of `run_observations`: the row that `run` recorded, if there is one.
+    Otherwise it selects the latest row up to the time `until` that was not recorded by `other_run`. All three
+    arguments are SQL expressions.
+    """
+    return f"""
+  SELECT * FROM (
+    SELECT 0 AS rank, o.* FROM run_observations o WHERE o.entry_id = e.entry_id AND o.run_id = {run}
+    UNION ALL
+    (SELECT 1, o.* FROM run_observations o
+     WHERE o.entry_id = e.entry_id AND o.observed_at <= {until} AND o.run_id IS DISTINCT FROM {other_run}
+     ORDER BY o.observed_at DESC LIMIT 1)
+  ) candidates ORDER BY rank LIMIT 1"""
+
+
+_DIFF: Final = f"""
+SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
+  coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
+  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator
+FROM (SELECT DISTINCT entry_id FROM run_observations WHERE workspace_id = $1 AND run_id IN ($2, $4)) e
+CROSS JOIN LATERAL ({_state_sql("$2", "$3", "NULL")}) after
+LEFT JOIN LATERAL ({_state_sql("$4", "coalesce($5, after.observed_at)", "$2")}) before ON true
+JOIN assets a ON a.workspace_id = $1 AND a.id = after.asset_id
+JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
+LEFT JOIN asset_services s ON s.id = e.entry_id
+LEFT JOIN vulnerabilities v ON v.id = e.entry_id
+WHERE after.is_present <> coalesce(before.is_present, false)
+   OR before.attributes || after.attributes <> after.attributes || before.attributes
+   OR after.kind = 'service'
+      AND NOT (before.attributes @> after.attributes OR before.attributes <@ after.attributes)
+ORDER BY a.value, port NULLS FIRST, v.name NULLS FIRST, e.entry_id
+LIMIT $6
+"""
+
+
+async def diff_run(
+    conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
+) -> RunDiff:
+    """Return the assets, services and findings that a scan run found to be new, changed or gone.
+
+    By default, each entry that the run checked is compared with the previous scan of that entry. If
+    `base_run_id` is given, the two runs are compared instead, from the older to the newer.
+
+    Raises:
+        NotFound: `run.not_found`.
+        Invalid: `diff.too_large`.
+    """
+    until, since = await _observed_at(conn, workspace_id, run_id), None
+    if base_run_id is not None:
+        since = await _observed_at(conn, workspace_id, base_run_id)
+        (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
+    rows = await conn.fetch(_DIFF, workspace_id, run_id, until, base_run_id, since, MAX_CHANGES + 1)
+    if len(rows) > MAX_CHANGES:
+        detail = (
+            f"Run '{run_id}' has more than {MAX_CHANGES} changes, which is too many to compare. "
+            f"List what it found instead, for example with `runlane finding list --run {run_id}`."
+        )
+        raise Invalid(detail, code="diff.too_large")
+    changes = [each for each in map(_to_change, rows) if each.detail or each.change is not ChangeType.CHANGED]
+    changes.sort(key=lambda each: list(ChangeType).index(each.change))
+    return RunDiff(run_id, base_run_id or await conn.fetchval(_PREVIOUS_RUN, workspace_id, run_id), changes)
+
+
+async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> datetime:
+    moment: datetime | None = await conn.fetchval(_OBSERVED_AT, workspace_id, run_id)
+    return require_found(moment, "run", run_id, "See `runlane run list`.")
+
+
+def _to_change(row: Record) -> Change:
+    if not row["is_present"]:
+        change = ChangeType.GONE
+    elif row["was_present"] is None:
+        change = ChangeType.NEW
+    else:
+        change = ChangeType.CHANGED if row["was_present"] else ChangeType.RETURNED
+    attributes = flatten(row["before"]) | flatten(row["after"])
+    suffix = "/udp" if row["protocol"] == "udp" else ""
+    name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
+    return Change(
+        change=change,
+        kind=EntryKind(row["kind"]),
+        id=row["entry_id"],
+        location=row["url"] or format_endpoint(row["host"], row["port"]) + suffix,
+        name=name or attributes.get("product") or attributes.get("server"),
+        severity=attributes.get("severity"),
+        detail=describe_changes(row["before"], row["after"]) or None,
+    )

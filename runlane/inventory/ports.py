@@ -1,0 +1,396 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Merging of port scan results into the inventory's ports and services."""
+
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.db.query import to_row
+from runlane.inventory import events, history
+from runlane.inventory.former_web import clear_web_details
+from runlane.inventory.observations import (
+    CHUNK_SIZE,
+    MISSES_TO_CLOSE,
+    MergeJob,
+    MergeTracker,
+    Observation,
+    PortCoverage,
+    can_prove_absence,
+    chunks,
+    columns,
+    deduplicate,
+    port_coverage,
+    read_ahead,
+)
+from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.subjects import (
+    fetch_job_addresses,
+    fetch_sharing_assets,
+    find_rescans,
+    pin_assets,
+)
+from runlane.inventory.upserts import (
+    CERTIFICATE_COLUMNS,
+    array_literal,
+    assign_sql,
+    certificate_json,
+    entry_presence_sql,
+    presence_sql,
+    to_json,
+)
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.portlists import MAX_PORT, PROTOCOLS, Ranges
+from runlane.scanning.tools.products import NON_WEB_SERVICES, VAGUE_VERSION
+from runlane.scanning.tools.records import PortRecord
+
+MAX_COPIED_RECORDS: Final = 250_000
+"""The most records that one port scan may give to the other assets on its address, in total."""
+
+_UPSERT_PORTS: Final = f"""
+WITH merged AS (
+  INSERT INTO ports AS p (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
+  SELECT r.workspace_id, r.asset_id, r.run_id, r.address::inet, r.port, r.protocol, r.first_seen, r.last_seen
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::int[], $6::text[],
+              $7::timestamptz[], $8::timestamptz[])
+    AS r (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
+  ORDER BY r.workspace_id, r.asset_id, r.address::inet, r.port, r.protocol
+  ON CONFLICT (workspace_id, asset_id, address, port, protocol) DO UPDATE SET
+    run_id = CASE WHEN excluded.first_seen < p.first_seen THEN excluded.run_id ELSE p.run_id END,
+    {presence_sql("p", "closed_at")}
+  RETURNING p.workspace_id, p.asset_id, p.address, p.port, p.protocol, p.last_seen AS at,
+            old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND p.closed_at IS NULL AS is_back
+)
+SELECT * FROM merged WHERE is_new OR is_back
+"""
+
+# Only the tool that reported a version can withdraw it. Valkey also presents itself as Redis.
+_IS_LESS_PRECISE: Final = f"""(excluded.identified_by <> s.identified_by AND s.version IS NOT NULL
+  AND s.closed_at IS NULL
+  AND (excluded.product = s.product AND coalesce(excluded.version ~ '{VAGUE_VERSION}', true)
+       OR (excluded.product, s.product) = ('Redis', 'Valkey')))"""
+
+_HAS_BANNER_RESULT: Final = """excluded.last_seen >= s.last_seen
+  AND (excluded.banner IS NULL AND excluded.service = s.service) IS NOT TRUE"""
+
+# A scan without version detection keeps the known product, unless the port was closed or changed protocol.
+_IS_IDENTIFIED: Final = f"""(excluded.last_seen >= s.last_seen AND {_IS_LESS_PRECISE} IS NOT TRUE
+       AND (excluded.product IS NOT NULL OR excluded.service <> s.service
+            OR excluded.is_tls AND NOT s.is_tls OR s.closed_at <= excluded.last_seen)
+     OR s.product IS NULL AND excluded.service = coalesce(s.service, excluded.service))"""
+
+_HAS_TLS_RESULT: Final = (
+    "excluded.last_seen >= s.last_seen AND (excluded.tls IS NOT NULL OR NOT excluded.is_tls)"
+)
+
+_UPSERT_SERVICES: Final = f"""
+INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls,
+                                 first_seen, last_seen, service, product, version, cpe, tls, identified_by)
+SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
+       r.first_seen, r.last_seen, r.service, r.product, r.version,
+       ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb, r.tool_id
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
+            $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
+            $14::text[], $15::text[], $16::text[])
+  AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
+        service, product, version, cpe, tls, tool_id)
+ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
+ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
+  {assign_sql("s", ("address",))},
+  {assign_sql("s", ("banner",), _HAS_BANNER_RESULT)},
+  {assign_sql("s", ("service", "product", "version", "cpe", "identified_by"), _IS_IDENTIFIED)},
+  {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
+  {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
+  {entry_presence_sql("s", "closed_at")}
+RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
+          old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
+          {CERTIFICATE_COLUMNS}
+"""
+
+_OBSERVE: Final = """
+INSERT INTO port_observations AS o (workspace_id, run_id, asset_id, job_id, ports, is_complete, observed_at)
+SELECT r.workspace_id, r.run_id, r.asset_id, r.job_id, r.ports::int[], r.is_complete, r.observed_at
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::boolean[], $7::timestamptz[])
+  AS r (workspace_id, run_id, asset_id, job_id, ports, is_complete, observed_at)
+ORDER BY r.run_id, r.asset_id, r.job_id
+ON CONFLICT (run_id, asset_id, job_id) DO UPDATE SET
+  ports = excluded.ports, is_complete = excluded.is_complete, observed_at = excluded.observed_at
+WHERE excluded.observed_at >= o.observed_at
+"""
+
+
+def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
+    """Build SQL that closes the ports in `table` that repeated scans no longer find open.
+
+    Each scan that checked a port without finding it open increments the port's `missed` column. The port is
+    closed when `missed` reaches `$9`. The statement returns the closed rows. Parameters `$1` to `$8` are
+    arrays with one element per scan.
+
+    `is_covered` is an extra SQL condition that the port's row (alias `o`) must meet. `max_misses` is a SQL
+    expression that caps `missed`.
+    """
+    # A scan that could not resolve the host name counts only if the asset's stored DNS records confirm that
+    # it has no address.
+    return f"""
+WITH scanned AS MATERIALIZED (
+  SELECT workspace_id, asset_id, addresses::inet[] AS addresses, protocol, observed_at,
+         ports::int4multirange - inconclusive::int4multirange AS ports, unscanned::inet[] AS unscanned
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[],
+              $8::timestamptz[])
+    AS job (workspace_id, asset_id, addresses, unscanned, protocol, ports, inconclusive, observed_at)
+), missing AS (
+  SELECT o.id, LEAST(o.missed + count(*)::int, {max_misses}) AS missed, max(scanned.observed_at) AS at
+  FROM scanned
+  JOIN assets a ON a.workspace_id = scanned.workspace_id AND a.id = scanned.asset_id
+  JOIN {table} o ON o.workspace_id = a.workspace_id AND {of_asset_sql("o", "a.id")}
+  WHERE o.closed_at IS NULL AND o.protocol = scanned.protocol AND scanned.ports @> o.port
+    AND o.last_seen < scanned.observed_at AND ({is_covered})
+    AND (scanned.addresses <> '{{}}' OR a.addresses = '{{}}' AND a.records <> '{{}}')
+  GROUP BY o.id
+), counted AS (
+  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= $9 THEN m.at END
+  FROM missing m
+  WHERE o.id = m.id AND o.missed < m.missed
+  RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at
+)
+SELECT c.*, a.value FROM counted c JOIN assets a ON a.workspace_id = c.workspace_id AND a.id = c.asset_id
+WHERE c.at IS NOT NULL
+"""
+
+
+# An asset's former addresses are never scanned again, so a scan of a current address also covers them.
+_CLOSE_PORTS: Final = _close_sql(
+    "ports",
+    is_covered="o.address = ANY (scanned.addresses) OR o.address <> ALL (a.addresses || scanned.unscanned)",
+)
+
+# A service stays open while its port is open on any address.
+_CLOSE_SERVICES: Final = _close_sql(
+    "asset_services",
+    max_misses="""(
+    SELECT min(p.missed) FROM ports p
+    WHERE p.workspace_id = o.workspace_id AND p.asset_id = o.asset_id AND p.port = o.port
+      AND p.protocol = o.protocol AND p.closed_at IS NULL)""",
+)
+
+_ScanKey: TypeAlias = tuple[UUID, UUID | None]
+_Port: TypeAlias = tuple[UUID, str, int, str]
+_Service: TypeAlias = tuple[UUID, int, str]
+
+
+@dataclass(slots=True)
+class _ScannedHost:
+    """The asset that a job scanned, and its known addresses."""
+
+    asset_id: UUID
+    value: str
+    addresses: frozenset[str]
+    domain: str | None
+    is_imported: bool
+    ports: set[int] = field(default_factory=set)
+    """The open ports that the job reported."""
+
+    def accepts(self, address: str) -> bool:
+        """Return whether a port record for this address can belong to the scanned asset."""
+        return self.is_imported or not self.addresses or address in self.addresses
+
+
+_Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
+
+
+async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Add the open ports that these jobs found to the inventory, and close ports that scans no longer find.
+
+    If a host has the same port open on several IP addresses, it gets only one service for that port.
+
+    Workers are untrusted. A port is skipped unless its reported IP address belongs to the host or is the
+    address that the job was told to scan. This check is not made for results imported from a file, or for a
+    host with no known address. In those cases the reported address is not stored on the service, because a
+    false address could direct later scans at a third party.
+    """
+    hosts = await _load_hosts(conn, jobs)
+    async for chunk in read_ahead(chunks(jobs, PortRecord)):
+        seen: list[_Seen] = []
+        for job, record in chunk:
+            host = hosts.get(_scan_key(job))
+            if host is not None and host.accepts(record.address):
+                seen.append((host, job, record))
+                host.ports.add(record.port)
+                tracker.count_accepted(job, (record.address, record.port, record.protocol))
+                tracker.mention(job, host.domain, record.certificate.names if record.certificate else ())
+            else:
+                tracker.count_outside(job)
+        if seen:
+            await _upsert_ports(conn, seen, tracker)
+            await _upsert_services(conn, seen, hosts, tracker)
+            await tracker.flush()
+    await _record_observations(conn, jobs, hosts)
+    await _close(conn, jobs, hosts, tracker)
+
+
+async def copy_shared_scans(conn: Connection, jobs: Sequence[MergeJob]) -> AsyncIterator[list[MergeJob]]:
+    """Yield, in chunks, a copy of each port scan for every other asset that shares it.
+
+    Raises:
+        ValueError: A job's copies exceed `MAX_COPIED_RECORDS`.
+    """
+    rows = await fetch_sharing_assets(conn, jobs)
+    by_id = {job.job_id: job for job in jobs}
+    for job_id, assets in Counter(row["job_id"] for row in rows).items():
+        if assets * len(by_id[job_id].records) > MAX_COPIED_RECORDS:
+            raise ValueError(f"Job {job_id} found too many ports to store them for {assets} more assets.")
+    for start in range(0, len(rows), CHUNK_SIZE):
+        copies = []
+        for job_id, asset_id, target_id, host in rows[start : start + CHUNK_SIZE]:
+            job = by_id[job_id]
+            records = [_copy_record(each, host) for each in job.records if isinstance(each, PortRecord)]
+            copies.append(replace(job, asset_id=asset_id, target_id=target_id, records=records))
+        yield copies
+
+
+def _copy_record(record: PortRecord, host: str) -> PortRecord:
+    """Remove what may depend on the name in the TLS handshake. The web probe reads its own certificate."""
+    if not (record.tls or record.service or record.banner):  # The server may have dropped only that name.
+        return replace(record, tls=None)
+    names = record.certificate.names if record.certificate and record.service != "http" else ()
+    is_valid = host in names or f"*.{host.partition('.')[2]}" in names
+    return record if is_valid else replace(record, certificate=None)
+
+
+def _scan_key(job: MergeJob) -> _ScanKey:
+    return job.job_id, job.asset_id
+
+
+async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[_ScanKey, _ScannedHost]:
+    assets = await pin_assets(conn, jobs)
+    assigned = await fetch_job_addresses(conn, jobs)
+    hosts: dict[_ScanKey, _ScannedHost] = {}
+    for job in jobs:
+        if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
+            own = {address} if (address := assigned.get(job.job_id)) else set()
+            is_imported = job.job_id in assigned and not own
+            hosts[_scan_key(job)] = _ScannedHost(
+                job.asset_id, asset.value, asset.addresses | own, asset.domain, is_imported
+            )
+    return hosts
+
+
+async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeTracker) -> None:
+    keyed = (((host.asset_id, port.address, port.port, port.protocol), job, port) for host, job, port in seen)
+    unique: dict[_Port, Observation[PortRecord]] = deduplicate(keyed, _rank)
+    values = [_port_row(asset_id, observed) for (asset_id, *_), observed in unique.items()]
+    rows = await conn.fetch(_UPSERT_PORTS, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            change = to_row(row, events.PortChange)
+            if not row["is_new"]:
+                tracker.events.append(events.port_opened(change))
+                continue
+            job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
+            tracker.count_new(job)
+            tracker.events.append(events.port_opened(change, job.run_id))
+
+    tracker.defer(build_events)
+
+
+async def _upsert_services(
+    conn: Connection, seen: Sequence[_Seen], hosts: Mapping[_ScanKey, _ScannedHost], tracker: MergeTracker
+) -> None:
+    keyed = [((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen]
+    unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
+    values = [_service_row(hosts[_scan_key(observed.newest)], observed) for observed in unique.values()]
+    rows = await conn.fetch(_UPSERT_SERVICES, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            observed = unique[row["asset_id"], row["port"], row["protocol"]]
+            tracker.events += events.service_seen(row, hosts[_scan_key(observed.oldest)].value, observed)
+
+    tracker.defer(build_events)
+    ids = {(row["asset_id"], row["port"], row["protocol"]): row["id"] for row in rows}
+    await history.record_ports(conn, ((ids[key], job, port) for key, job, port in keyed))
+    # These services get no web probe, which would otherwise notice that they have stopped speaking HTTP.
+    known = (unique[row["asset_id"], row["port"], row["protocol"]] for row in rows if not row["is_new"])
+    others = [
+        (each.newest, each.record.port)
+        for each in known
+        if each.record.protocol == "tcp" and each.record.service in NON_WEB_SERVICES
+    ]
+    await clear_web_details(conn, others, tracker)
+
+
+async def _record_observations(
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[_ScanKey, _ScannedHost]
+) -> None:
+    rows: list[tuple[object, ...]] = []
+    for job in jobs:
+        if (host := hosts.get(_scan_key(job))) is not None:
+            literal = array_literal(sorted(host.ports))
+            ids = (job.workspace_id, job.run_id, host.asset_id, job.job_id)
+            rows.append((*ids, literal, job.is_exhaustive, job.observed_at))
+    if rows:
+        await conn.execute(_OBSERVE, *columns(rows))
+
+
+async def _close(
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[_ScanKey, _ScannedHost], tracker: MergeTracker
+) -> None:
+    rows: list[tuple[object, ...]] = []
+    rescans = await find_rescans(conn, jobs)
+    for job in jobs:
+        host = hosts.get(_scan_key(job))
+        misses = MISSES_TO_CLOSE if job.run_id in rescans and job.reason is None else 1
+        for coverage in _get_coverage(job):
+            if host is not None and all(map(host.accepts, coverage.addresses)):
+                where = (
+                    array_literal(coverage.addresses),
+                    array_literal(coverage.unscanned),
+                    coverage.protocol,
+                )
+                ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
+                rows += [(job.workspace_id, host.asset_id, *where, *ranges, job.observed_at)] * misses
+    if rows:
+        ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
+        services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += [events.port_closed(to_row(row, events.PortChange)) for row in ports]
+        tracker.events += [
+            events.service_closed(to_row(row, events.ServiceChange), row["value"]) for row in services
+        ]
+
+
+def _get_coverage(job: MergeJob) -> list[PortCoverage]:
+    if job.reason is JobReason.UNRESOLVED and job.is_exhaustive:  # A failed lookup is not exhaustive.
+        return [PortCoverage((), protocol, ((1, MAX_PORT),)) for protocol in sorted(PROTOCOLS)]
+    coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
+    return [coverage] if coverage else []
+
+
+def _multirange(ranges: Ranges) -> str:
+    return "{" + ",".join(f"[{low},{high}]" for low, high in ranges) + "}"
+
+
+def _rank(record: PortRecord) -> tuple[object, ...]:
+    details = (record.product is not None, record.certificate is not None, record.banner is not None)
+    return (*details, record.address, record.banner or "", record.tls is True)
+
+
+def _port_row(asset_id: UUID, observed: Observation[PortRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    ids = (job.workspace_id, asset_id, observed.oldest.run_id)
+    seen = (observed.oldest.observed_at, job.observed_at)
+    return (*ids, record.address, record.port, record.protocol, *seen)
+
+
+def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    ids = (job.workspace_id, host.asset_id, observed.oldest.run_id)
+    # Later jobs connect to this address, so it must be known to belong to the asset.
+    address = record.address if record.address in host.addresses else None
+    seen = (observed.oldest.observed_at, job.observed_at)
+    software = (record.service, record.product, record.version, to_json(record.cpe))
+    tls = certificate_json(record.certificate, job.observed_at)
+    endpoint = (record.port, record.protocol, address)
+    return (*ids, *endpoint, record.banner, record.tls, *seen, *software, tls, job.tool_id)

@@ -1,0 +1,351 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Evaluation of which assets belong to which projects, and triggering of scans for newly added assets.
+
+Membership is updated in two ways. The projects lane checks each asset that has changed, and a background task
+checks all assets after a project's rules change. Both lock the project's row, so they never overlap with each
+other or with a rule change. Both use only the current rules and assets, so they are safe to repeat.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID, uuid4
+
+from sqlalchemy import select
+
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
+from runlane.core import names
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.db.containment import containing_sql
+from runlane.db.tables import projects
+from runlane.inventory.triage import IS_OPEN
+from runlane.inventory.trigger_queue import (
+    HOPS_EXCEEDED,
+    MAX_HOPS,
+    TRIGGER_ENTRIES_SQL,
+    TRIGGER_EVENT_SQL,
+    filter_matches_sql,
+)
+
+CHUNK_SIZE: Final = 1_000
+"""Assets evaluated per transaction."""
+
+EVENT_SAMPLE_SIZE: Final = 100
+"""The maximum number of asset ids in a membership event."""
+
+REEVALUATION_INTERVAL_H: Final = 1
+"""Hours between full evaluations, which pick up changes that have no event."""
+
+
+@dataclass(frozen=True, slots=True)
+class AffectedAsset:
+    """The asset or service that an event is about, with the related finding and run, if any."""
+
+    asset_id: UUID | None = None
+    service_id: UUID | None = None
+    finding_id: UUID | None = None
+    run_id: UUID | None = None
+    is_new_finding: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _AssetOrigin:
+    """An asset and the scan run that changed it, if any.
+
+    A run can trigger another run, which can trigger a third. `hops` counts the triggers in the chain that led
+    to this run, so that endless chains can be stopped.
+    """
+
+    asset_id: UUID
+    run_id: UUID | None
+    hops: int
+
+
+_LOCK_PROJECTS: Final = """
+SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORDER BY id FOR NO KEY UPDATE
+"""
+
+_LEVELS: Final = "(ARRAY['info', 'low', 'medium', 'high', 'critical'])"
+
+
+def _lookup_sql(table: str, condition: str) -> str:
+    """Return a join operand that looks up the rows of `table` once for each preceding row.
+
+    The planner expects a workspace that is newer than the statistics to have a single row, so a plain join
+    can compare all of the workspace's rows with each id. OFFSET 0 prevents that. `condition` must not compare
+    `workspace_id` with a parameter, or any index that starts with that column would look good enough.
+    """
+    return f"LATERAL (SELECT * FROM {table} WHERE {condition} OFFSET 0)"
+
+
+SYNC_MEMBERSHIP: Final = f"""
+WITH looked AS MATERIALIZED (
+  SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags
+  FROM unnest($2::uuid[]) AS wanted (id)
+  CROSS JOIN {_lookup_sql("assets", "id = wanted.id")} a
+  CROSS JOIN {containing_sql("a")} t
+  WHERE a.workspace_id = $1 AND a.gone_at IS NULL
+), rules AS MATERIALIZED (
+  SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])
+), facts AS MATERIALIZED (
+  SELECT l.id, 'domain' AS kind, array_to_string(x.labels[n:], '.') AS value
+  FROM looked l CROSS JOIN LATERAL (SELECT string_to_array(l.value, '.') AS labels) x
+  CROSS JOIN LATERAL generate_subscripts(x.labels, 1) n
+  UNION ALL SELECT id, 'target', target_id::text FROM looked
+  UNION ALL SELECT l.id, 'tag', tag FROM looked l CROSS JOIN unnest(l.tags) tag
+  UNION ALL
+  SELECT l.id, 'port', s.port::text
+  FROM looked l
+  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+    ON s.closed_at IS NULL
+  WHERE EXISTS (SELECT FROM rules WHERE kind = 'port')
+  UNION ALL
+  SELECT l.id, 'technology', lower(h.name)
+  FROM looked l
+  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+    ON s.closed_at IS NULL
+  JOIN {_lookup_sql("technologies", "workspace_id = s.workspace_id AND service_id = s.id")} h
+    ON h.gone_at IS NULL
+  WHERE EXISTS (SELECT FROM rules WHERE kind = 'technology')
+  UNION ALL
+  SELECT l.id, 'severity', least.level
+  FROM looked l
+  JOIN {_lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
+    ON v.{IS_OPEN}
+  CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.effective_severity)]) least (level)
+  WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
+), matched AS MATERIALIZED (
+  SELECT r.project_id, f.id AS asset_id FROM facts f JOIN rules r ON r.kind = f.kind AND r.value = f.value
+  UNION
+  SELECT r.project_id, l.id
+  FROM looked l CROSS JOIN unnest(l.addresses) address
+  JOIN rules r ON CASE r.kind WHEN 'cidr' THEN address <<= r.value::inet ELSE false END
+  UNION
+  SELECT r.project_id, l.id
+  FROM rules r
+  JOIN target_groups g ON g.workspace_id = $1 AND g.id::text = CASE r.kind WHEN 'group' THEN r.value END
+  JOIN looked l ON g.tags <> '{{}}' AND l.tags @> g.tags OR EXISTS (
+    SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = l.target_id)
+), members AS (
+  SELECT project_id, asset_id FROM project_assets
+  WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])
+), removed AS (
+  DELETE FROM project_assets m USING (TABLE members EXCEPT TABLE matched) x
+  WHERE m.project_id = x.project_id AND m.asset_id = x.asset_id
+  RETURNING m.project_id, m.asset_id
+), added AS (
+  INSERT INTO project_assets (workspace_id, project_id, asset_id)
+  SELECT $1, project_id, asset_id FROM (TABLE matched EXCEPT TABLE members ORDER BY 1, 2) x
+  -- The lock skips an asset that was deleted after this statement began.
+  CROSS JOIN LATERAL (SELECT FROM assets WHERE id = x.asset_id FOR KEY SHARE) a
+  ON CONFLICT DO NOTHING
+  RETURNING project_id, asset_id
+)
+SELECT project_id, asset_id, true AS is_added FROM added
+UNION ALL
+SELECT project_id, asset_id, false FROM removed
+"""
+
+_ASSET_ORIGINS: Final = f"""
+SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
+       coalesce(max(h.hops), 0)::int AS hops
+FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
+LEFT JOIN {_lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
+JOIN {_lookup_sql("assets", "id = coalesce(e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
+LEFT JOIN {_lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
+LEFT JOIN {_lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
+  ON h.workspace_id = $1
+GROUP BY a.id
+"""
+
+NEXT_DUE: Final = """
+SELECT id, workspace_id, name, updated_at, evaluation_cursor FROM projects
+WHERE deleted_at IS NULL AND due_at <= statement_timestamp()
+ORDER BY due_at
+LIMIT 1
+FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+# Assets older than the last rule change ($3) join because of a user's action, so their hop count is 0.
+NEXT_ASSETS: Final = f"""
+SELECT a.id AS asset_id, h.id AS run_id,
+       CASE WHEN a.created_at < $3 THEN 0 ELSE coalesce(h.hops, 0)::int END AS hops
+FROM (SELECT id, run_id, created_at FROM assets
+      WHERE workspace_id = $1 AND ($2::uuid IS NULL OR id > $2) ORDER BY id LIMIT $4) a
+LEFT JOIN {_lookup_sql("job_histories", "id = a.run_id")} h ON h.workspace_id = $1
+ORDER BY a.id
+"""
+
+_ADVANCE_CURSOR: Final = f"""
+UPDATE projects
+SET evaluation_cursor = $2,
+    due_at = CASE WHEN $2::uuid IS NOT NULL THEN due_at
+                  WHEN needs_reevaluation THEN clock_timestamp()
+                  ELSE clock_timestamp() + interval '{REEVALUATION_INTERVAL_H} hours' END,
+    needs_reevaluation = needs_reevaluation AND $2::uuid IS NOT NULL
+WHERE id = $1
+"""
+
+# An evaluation in progress finishes first. If every change restarted it, it might never reach the last
+# assets.
+_REQUEST_REEVALUATION: Final = """
+UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
+  needs_reevaluation = evaluation_cursor IS NOT NULL
+WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
+  AND (p.id = ANY($2::uuid[])
+       OR EXISTS (SELECT FROM project_scopes s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
+"""
+
+
+def _queue_triggers_sql(members: str, condition: str = "") -> str:
+    return f"""
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
+SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
+FROM {members}
+JOIN projects p ON p.id = m.project_id
+JOIN {_lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
+CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
+JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
+  AND NOT EXISTS (SELECT FROM {_lookup_sql("job_histories", "id = m.run_id")} i
+                  WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
+RETURNING definition_id, project_id, hops
+"""
+
+
+_QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
+    "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
+)
+
+# Triggers without a `projects` filter are queued when the finding is merged.
+_QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
+    f"""(
+  SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
+  FROM unnest($3::uuid[]) AS wanted (id)
+  CROSS JOIN {_lookup_sql("vulnerabilities", "id = wanted.id")} v
+  CROSS JOIN {_lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
+  LEFT JOIN {_lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
+  WHERE v.workspace_id = $1) m""",
+    f"""AND o.entry ? 'projects'
+  AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
+)
+
+
+async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
+    """Add changed assets to the projects whose rules they now match, and remove them from the others.
+
+    This runs in the lane's transaction.
+    """
+    project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
+    if not project_names:
+        return
+    ids = [(change.asset_id, change.service_id, change.finding_id, change.run_id) for change in changes]
+    assets = await query.fetch_all(conn, _ASSET_ORIGINS, _AssetOrigin, workspace_id, *zip(*ids, strict=True))
+    await _sync_membership(conn, workspace_id, project_names, assets)
+    if findings := [change.finding_id for change in changes if change.is_new_finding and change.finding_id]:
+        cause = EVENT_CATALOG.vulnerability.detected.name
+        triggers = await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, cause, findings)
+        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+
+
+async def request_reevaluation(
+    conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
+) -> None:
+    """Schedule a background check of which assets belong to certain projects.
+
+    The check covers the projects in `project_ids`, and every project that has a membership rule whose kind is
+    in `kinds`.
+    """
+    await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
+
+
+async def evaluate_next_chunk(conn: Connection) -> bool:
+    """Check the next batch of assets against one project's membership rules, and update its members.
+
+    The project that has waited longest for such a check is chosen. Concurrent callers get different projects.
+    Returns False if no project is waiting.
+    """
+    # Uses the index projects_due, and the index of assets by workspace and id.
+    project = await conn.fetchrow(NEXT_DUE)
+    if project is None:
+        return False
+    project_id, workspace_id, name, updated_at, cursor = project
+    assets = await query.fetch_all(
+        conn, NEXT_ASSETS, _AssetOrigin, workspace_id, cursor, updated_at, CHUNK_SIZE
+    )
+    await _sync_membership(conn, workspace_id, {project_id: name}, assets)
+    cursor = assets[-1].asset_id if len(assets) == CHUNK_SIZE else None
+    await conn.execute(_ADVANCE_CURSOR, project_id, cursor)
+    return True
+
+
+async def _sync_membership(
+    conn: Connection, workspace_id: UUID, project_names: Mapping[UUID, str], assets: Sequence[_AssetOrigin]
+) -> None:
+    """Add assets to projects or remove them as the projects' rules require, and emit events for the changes.
+
+    This also queues any scans that are configured to start when an asset joins a project.
+    """
+    origins = {asset.asset_id: asset for asset in assets}
+    changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))
+    if not changes:
+        return
+    grouped: dict[tuple[UUID, bool], list[UUID]] = defaultdict(list)
+    added = []
+    for project_id, asset_id, is_added in changes:
+        grouped[project_id, is_added].append(asset_id)
+        if is_added:
+            added.append((project_id, asset_id, origins[asset_id].run_id, origins[asset_id].hops))
+    leaves = EVENT_CATALOG.project.assets
+    events = [
+        envelope(
+            leaves.added if is_added else leaves.removed,
+            ProjectAssets(
+                project_id=project_id,
+                name=project_names[project_id],
+                assets=len(asset_ids),
+                sample=tuple(sorted(asset_ids)[:EVENT_SAMPLE_SIZE]),
+            ),
+            workspace_id=workspace_id,
+            subject=names.project_subject(project_id),
+            ordinal=str(uuid4()),
+            hops=max(origins[asset_id].hops for asset_id in asset_ids),
+        )
+        for (project_id, is_added), asset_ids in sorted(grouped.items())
+    ]
+    await outbox.insert(conn, events)
+    if added:
+        cause = leaves.added.name
+        triggers = await conn.fetch(_QUEUE_ASSET_TRIGGERS, workspace_id, cause, *zip(*added, strict=True))
+        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+
+
+async def _emit_trigger_matches(
+    conn: Connection, workspace_id: UUID, cause: str, triggers: Sequence[Record]
+) -> None:
+    pairs = sorted({(row["project_id"], row["definition_id"]) for row in triggers if row["hops"] <= MAX_HOPS})
+    if not pairs:
+        return
+    statement = select(projects).where(query.any_of(projects.c.id, (project_id for project_id, _ in pairs)))
+    project_names = {row["id"]: row["name"] for row in await query.fetch_records(conn, statement)}
+    events = [
+        envelope(
+            EVENT_CATALOG.project.trigger.matched,
+            ProjectTriggerMatched(
+                project_id=project_id,
+                name=project_names[project_id],
+                cause=cause,
+                definition_id=definition_id,
+            ),
+            workspace_id=workspace_id,
+            subject=names.project_subject(project_id),
+            ordinal=str(uuid4()),
+        )
+        for project_id, definition_id in pairs
+    ]
+    await outbox.insert(conn, events)

@@ -1,0 +1,558 @@
+"""Paginated queries for assets, services, URLs, findings and screenshots."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, fields
+from datetime import date, datetime
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true
+from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
+from sqlalchemy.types import Text
+
+from runlane.core.addresses import Address
+from runlane.db import containment, query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.tables import (
+    asset_services,
+    assets,
+    http_responses,
+    members,
+    project_assets,
+    projects,
+    run_observations,
+    screenshots,
+    targets,
+    technologies,
+    url_observations,
+    urls,
+    vulnerabilities,
+)
+from runlane.db.tables.inventory import OPEN_RISK
+from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
+from runlane.scanning.tools.records import RecordSeverity
+
+_HOST: Final = case((assets.c.value.contains(":"), "[" + assets.c.value + "]"), else_=assets.c.value)
+_LOCATION: Final = func.coalesce(
+    vulnerabilities.c.url, _HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
+)
+_TECHNOLOGY: Final = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
+
+_SEARCHED: Final = frozenset(
+    {"addresses", "address", "url", "name", "check_id", "cve", "title", "banner", "product", "server"}
+)
+
+UNASSIGNED: Final = "none"
+
+ASSET_ORDERS: Final[Orders] = {
+    "created_at": (assets.c.id,),
+    "last_seen": (assets.c.last_seen, assets.c.id),
+    "value": (assets.c.value, assets.c.id),
+}
+SERVICE_ORDERS: Final[Orders] = {
+    "created_at": (asset_services.c.id,),
+    "last_seen": (asset_services.c.last_seen, asset_services.c.id),
+    "port": (asset_services.c.port, asset_services.c.id),
+    "certificate_expiry": (asset_services.c.tls_not_after, asset_services.c.id),
+}
+URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.last_seen, urls.c.id)}
+FINDING_ORDERS: Final[Orders] = {
+    "risk": (vulnerabilities.c.risk, vulnerabilities.c.id),
+    "created_at": (vulnerabilities.c.id,),
+    "last_seen": (vulnerabilities.c.last_seen, vulnerabilities.c.id),
+    "severity": (vulnerabilities.c.severity_rank, vulnerabilities.c.risk, vulnerabilities.c.id),
+}
+SCREENSHOT_ORDERS: Final[Orders] = {
+    "created_at": (screenshots.c.id,),
+    "observed_at": (screenshots.c.observed_at, screenshots.c.id),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class InventoryFilter:
+    """Conditions for an inventory query. Unset fields match everything."""
+
+    target_id: UUID | None = None
+    asset_id: UUID | None = None
+    run_id: UUID | None = None
+    """A run that saw the entry."""
+    include_gone: bool = False
+    severity: Sequence[str] = ()
+    status: Sequence[str] = ()
+    host: str | None = None
+    port: Sequence[int] = ()
+    product: str | None = None
+    """A case-insensitive part of a service's product name.
+
+    Assets, URLs and findings match by their services. `technology` and `title` work in the same way.
+    """
+    technology: str | None = None
+    title: str | None = None
+    check: str | None = None
+    cve: str | None = None
+    project: str | None = None
+    """A project's name or ID."""
+    asset_ids: Collection[UUID] | None = None
+    service_id: UUID | None = None
+    group: str | None = None
+    kind: str | None = None
+    """`exposure`, or `finding` for what a scanner reported."""
+    verdict: Sequence[str] = ()
+    assignee: str | None = None
+    """A member's email address or user name, or `UNASSIGNED`."""
+    exploited: bool | None = None
+    overdue: bool | None = None
+    since: datetime | None = None
+    """The earliest time at which a finding was first seen."""
+    search: str | None = None
+    """A case-insensitive part of the host name or of the entry's text. See `_matches_search`."""
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the fields that are set."""
+        return {each.name for each in fields(self) if getattr(self, each.name) not in (each.default, [])}
+
+    def without(self, *names: str) -> "InventoryFilter":
+        return InventoryFilter(**{name: getattr(self, name) for name in self.names - set(names)})
+
+
+@dataclass(frozen=True, slots=True)
+class _EntryRow:
+    id: UUID
+    target_id: UUID
+    run_id: UUID | None
+    first_seen: datetime
+    last_seen: datetime
+    stale_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class AssetRow(_EntryRow):
+    value: str
+    is_primary: bool
+    enabled: bool
+    records: dict[str, list[str]]
+    addresses: list[Address]
+    created_at: datetime
+    gone_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    port: int
+    protocol: str
+    address: Address | None
+    banner: str | None
+    service: str | None
+    product: str | None
+    version: str | None
+    cpe: list[str]
+    is_tls: bool | None
+    scheme: str | None
+    url: str | None
+    status: int | None
+    title: str | None
+    server: str | None
+    tls: dict[str, object] | None
+    technologies: list[str]
+    web_seen_at: datetime | None
+    closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceDetails(ServiceRow):
+    response: dict[str, object] | None
+    """The latest HTTP response, with the fields of `HttpRecord`."""
+
+
+@dataclass(frozen=True, slots=True)
+class UrlRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    service_id: UUID | None
+    url: str
+    status: int | None
+    content_type: str | None
+    source: str | None
+    gone_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class FindingRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    service_id: UUID | None
+    tool_id: str | None
+    check_id: str
+    name: str
+    severity: str
+    """`severity_override` if it is set, or else `reported_severity`."""
+    reported_severity: str
+    severity_override: str | None
+    location: str
+    """The URL, `host:port` or host."""
+    url: str | None
+    port: int | None
+    protocol: str | None
+    discriminator: str | None
+    matched_at: str | None
+    description: str | None
+    evidence: str | None
+    remediation: str | None
+    reference_urls: list[str]
+    reproduction: str | None
+    matches: list[dict[str, str | None]]
+    cwe: list[str]
+    cve: list[str]
+    cvss_score: float | None
+    cvss_vector: str | None
+    epss_score: float | None
+    cpe: list[str]
+    tags: list[str]
+    status: FindingStatus
+    triage: dict[str, object] | None
+    status_reason: str | None
+    rechecked_at: datetime | None
+    unreachable_at: datetime | None
+    resolved_at: datetime | None
+    closed_at: datetime | None
+    assignee: str | None
+    due_on: date | None
+    is_overdue: bool
+    accepted_until: date | None
+    is_exploited: bool
+    group_key: str
+    verdict: str | None
+    upgrade: str | None
+    product: str | None
+    version: str | None
+    fixed_in: str | None
+    sources: list[dict[str, object]]
+
+
+@dataclass(frozen=True, slots=True)
+class ScreenshotRow:
+    id: UUID
+    run_id: UUID
+    service_id: UUID
+    job_id: UUID
+    asset_id: UUID
+    target_id: UUID
+    host: str
+    url: str
+    width: int
+    height: int
+    size_bytes: int
+    observed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class StoredScreenshot:
+    """A screenshot's key in object storage, and the size and hash to verify on download."""
+
+    object_key: str
+    size_bytes: int
+    sha256: bytes
+
+
+async def list_assets(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[AssetRow]:
+    await require_known_names(conn, workspace_id, filters)
+    statement = select(*query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY)).where(
+        *_conditions(assets, workspace_id, filters)
+    )
+    if not filters.include_gone:
+        statement = statement.where(assets.c.gone_at.is_(None))
+    return await fetch_page(conn, statement, ASSET_ORDERS, page, AssetRow)
+
+
+async def list_services(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[ServiceRow]:
+    await require_known_names(conn, workspace_id, filters)
+    statement = _select_with_asset(asset_services, ServiceRow, technologies=_technologies())
+    statement = statement.where(*_conditions(asset_services, workspace_id, filters))
+    if not filters.include_gone:
+        statement = statement.where(asset_services.c.closed_at.is_(None))
+    if (page.sort or "").endswith("certificate_expiry"):
+        statement = statement.where(asset_services.c.tls_not_after.is_not(None))
+    return await fetch_page(conn, statement, SERVICE_ORDERS, page, ServiceRow)
+
+
+async def list_urls(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[UrlRow]:
+    await require_known_names(conn, workspace_id, filters)
+    statement = _select_with_asset(urls, UrlRow).where(*_conditions(urls, workspace_id, filters))
+    if not filters.include_gone:
+        statement = statement.where(urls.c.gone_at.is_(None))
+    return await fetch_page(conn, statement, URL_ORDERS, page, UrlRow)
+
+
+async def list_findings(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[FindingRow]:
+    """List findings, including resolved ones unless `filters.status` excludes them."""
+    await require_known_names(conn, workspace_id, filters)
+    fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
+    statement = select_findings(workspace_id, filters)
+    return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
+
+
+def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any]) -> Statement:
+    """Select `columns`, or else those of `FindingRow`, of the matching findings joined with their assets."""
+    v = vulnerabilities.c
+    statement = _select_with_asset(
+        vulnerabilities,
+        FindingRow,
+        location=_LOCATION,
+        severity=v.effective_severity,
+        reported_severity=v.severity,
+        assignee=ASSIGNEE,
+        is_overdue=is_overdue(vulnerabilities),
+    )
+    conditions = _conditions(vulnerabilities, workspace_id, filters)
+    conditions += facet_conditions(vulnerabilities, workspace_id, filters).values()
+    if filters.check is not None:
+        conditions.append(func.lower(v.check_id) == filters.check.lower())
+    if filters.cve is not None:
+        conditions.append(v.cve.contains([filters.cve.upper()]))
+    if filters.service_id is not None:
+        conditions.append(v.service_id == filters.service_id)
+    if filters.group is not None:
+        conditions.append(v.group_key == filters.group)
+    if filters.since is not None:
+        conditions.append(v.first_seen >= filters.since)
+    if filters.status and set(filters.status) <= set(OPEN_STATUSES):
+        # Redundant, but it ends an index scan at the last possible match.
+        conditions.append(v.risk >= OPEN_RISK)
+    elif filters.status and set(filters.status).isdisjoint(OPEN_STATUSES):
+        conditions.append(v.risk < OPEN_RISK)
+    return (statement.with_only_columns(*columns) if columns else statement).where(*conditions)
+
+
+def facet_conditions(
+    table: FromClause, workspace_id: UUID, filters: InventoryFilter
+) -> dict[str, query.Condition]:
+    """Build the conditions, by filter name, that apply to both `vulnerabilities` and `finding_counts`."""
+    conditions: dict[str, query.Condition] = {}
+    if filters.severity:
+        ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
+        conditions["severity"] = table.c.severity_rank.in_(ranks)
+    if filters.status:
+        conditions["status"] = table.c.status.in_(filters.status)
+    if filters.verdict:
+        conditions["verdict"] = table.c.verdict.in_(filters.verdict)
+    if filters.kind is not None:
+        is_exposure = table.c.verdict.is_not(None)
+        conditions["kind"] = is_exposure if filters.kind == "exposure" else ~is_exposure
+    if filters.assignee is not None:
+        member = _select_member(workspace_id, filters.assignee).scalar_subquery()
+        conditions["assignee"] = table.c.assignee_id == (None if filters.assignee == UNASSIGNED else member)
+    if filters.exploited is not None:
+        conditions["exploited"] = table.c.is_exploited == filters.exploited
+    if filters.overdue is not None:
+        conditions["overdue"] = is_overdue(table) if filters.overdue else ~is_overdue(table)
+    return conditions
+
+
+def is_overdue(table: FromClause) -> query.Condition:
+    return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
+
+
+async def require_known_names(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> None:
+    """Raise `NotFound` for a mistyped project or assignee, which would seem to have no findings."""
+    if filters.project is not None:
+        found = await query.fetch_value(conn, select_project(workspace_id, filters.project))
+        require_found(found, "project", filters.project, "See `runlane asset project list`.")
+    if filters.assignee and filters.assignee != UNASSIGNED:
+        found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
+        require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
+
+
+def select_project(workspace_id: UUID, name: str) -> Statement:
+    is_named = (projects.c.name == name) | (cast(projects.c.id, Text) == name)
+    return (
+        select(projects.c.id).filter_by(workspace_id=workspace_id, deleted_at=None).where(is_named).limit(1)
+    )
+
+
+def _select_member(workspace_id: UUID, subject: str) -> Statement:
+    return select(members.c.id).filter_by(workspace_id=workspace_id, subject=subject)
+
+
+async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> FindingRow:
+    """Return a finding, or raise `finding.not_found`."""
+    statement = select_findings(workspace_id, InventoryFilter()).where(vulnerabilities.c.id == finding_id)
+    row = await query.fetch_optional(conn, statement, FindingRow)
+    return require_found(row, "finding", finding_id, "See `runlane finding list`.")
+
+
+async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) -> ServiceDetails:
+    """Return an open or closed service with its latest HTTP response, or raise `service.not_found`."""
+    response = (
+        select(http_responses.c.response)
+        .where(
+            _references(http_responses, "service_id", asset_services),
+            asset_services.c.web_seen_at.is_not(None),
+        )
+        .order_by(http_responses.c.observed_at.desc())
+        .limit(1)
+        .scalar_subquery()
+    )
+    statement = _select_with_asset(
+        asset_services, ServiceDetails, technologies=_technologies(), response=response
+    ).where(asset_services.c.id == service_id, *_conditions(asset_services, workspace_id, InventoryFilter()))
+    row = await query.fetch_optional(conn, statement, ServiceDetails)
+    return require_found(row, "service", service_id, "See `runlane asset service list`.")
+
+
+async def list_screenshots(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[ScreenshotRow]:
+    await require_known_names(conn, workspace_id, filters)
+    columns = query.columns(
+        screenshots, ScreenshotRow, asset_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
+    )
+    statement = (
+        select(*columns)
+        .join_from(screenshots, asset_services, _references(screenshots, "service_id", asset_services))
+        .join(assets, _references(asset_services, "asset_id", assets))
+        .where(*_conditions(screenshots, workspace_id, filters))
+    )
+    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page, ScreenshotRow)
+
+
+async def get_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UUID) -> StoredScreenshot:
+    """Return the location of a screenshot's image, or raise `NotFound`."""
+    statement = select(*query.columns(screenshots, StoredScreenshot)).where(
+        screenshots.c.workspace_id == workspace_id, screenshots.c.id == screenshot_id
+    )
+    row = await query.fetch_optional(conn, statement, StoredScreenshot)
+    return require_found(row, "screenshot", screenshot_id)
+
+
+def _select_with_asset(table: FromClause, row_type: type, **computed: ColumnElement[Any]) -> Statement:
+    columns = query.columns(table, row_type, host=assets.c.value, target_id=assets.c.target_id, **computed)
+    return select(*columns).join_from(table, assets, _references(table, "asset_id", assets))
+
+
+def _references(child: FromClause, column: str, parent: FromClause) -> query.Condition:
+    return (parent.c.workspace_id == child.c.workspace_id) & (parent.c.id == child.c[column])
+
+
+def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter) -> list[query.Condition]:
+    """Build the WHERE conditions that limit an inventory `table` to one workspace and to `filters`.
+
+    The query must include the `assets` table. Rows of deleted targets are excluded.
+    """
+    deleted = select(targets.c.id).where(
+        _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
+    )
+    optional = (
+        (assets.c.id, filters.asset_id),
+        (assets.c.value, filters.host),
+    )
+    conditions = [column == value for column, value in optional if value is not None]
+    if filters.target_id is not None:
+        conditions.append(containment.of_target(filters.target_id))
+    if filters.search is not None:
+        conditions.append(_matches_search(table, filters.search))
+    if filters.asset_ids is not None:
+        conditions.append(query.any_of(assets.c.id, filters.asset_ids))
+    if filters.project is not None:
+        project = select_project(workspace_id, filters.project).scalar_subquery()
+        in_project = select(project_assets.c.asset_id).filter_by(
+            workspace_id=workspace_id, project_id=project
+        )
+        conditions.append(assets.c.id.in_(in_project))
+    if filters.run_id is not None:
+        conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
+    return [
+        table.c.workspace_id == workspace_id,
+        ~deleted.exists(),
+        *conditions,
+        *_service_conditions(table, filters),
+    ]
+
+
+def _matches_search(table: FromClause, text: str) -> query.Condition:
+    """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
+    searched = (column for column in table.c if column.name in _SEARCHED)
+    match = _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), text)
+    if table is asset_services:
+        endpoint = _HOST + ":" + cast(table.c.port, Text)
+        details = func.concat_ws(" ", endpoint, *table.c["service", "product", "version"], type_=Text)
+        uses = _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, text))
+        return match | _contains(details, text) | uses.exists()
+    if table is assets:
+        services = select(asset_services.c.id).filter_by(closed_at=None)
+        return (
+            match
+            | services.where(
+                _references(asset_services, "asset_id", assets), _matches_search(asset_services, text)
+            ).exists()
+        )
+    return match
+
+
+def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Condition:
+    if table is screenshots:
+        return screenshots.c.run_id.in_([run_id])
+    if table is urls:
+        seen = select(url_observations.c.url_id)
+    else:
+        seen = select(run_observations.c.entry_id).where(run_observations.c.is_present)
+    entry_id = table.c.observed_id if table is vulnerabilities else table.c.id
+    return entry_id.in_(seen.filter_by(workspace_id=workspace_id, run_id=run_id))
+
+
+def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:
+    """Build the WHERE conditions for the filters on a service's port, product, title and technology.
+
+    A URL or finding matches if its service does. An asset matches if any of its services does.
+    """
+    services = asset_services.c
+    direct: list[query.Condition] = []
+    matches: list[query.Condition] = []
+    if filters.port and table is vulnerabilities:  # A finding's port need not be a known service.
+        direct.append(table.c.port.in_(filters.port))
+    elif filters.port:
+        matches.append(services.port.in_(filters.port))
+    if filters.product is not None:
+        product = services.product + func.coalesce(" " + services.version, "")
+        matches.append(_contains(product, filters.product) | _contains(services.server, filters.product))
+    if filters.title is not None:
+        matches.append(_contains(services.title, filters.title))
+    if filters.technology is not None:
+        matches.append(
+            _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, filters.technology)).exists()
+        )
+    if not matches or table is asset_services or table is screenshots:
+        return direct + matches
+    if table is assets:
+        matches.append(_references(asset_services, "asset_id", assets))
+        matches.append(true() if filters.include_gone else services.closed_at.is_(None))
+    else:
+        matches.append(_references(table, "service_id", asset_services))
+    return [*direct, select(services.id).where(*matches).exists()]
+
+
+def _contains(column: ColumnElement[str], text: str) -> query.Condition:
+    return column.icontains(text, autoescape=True)
+
+
+def _select_technologies(column: ColumnElement[Any]) -> Statement:
+    return select(column).where(
+        _references(technologies, "service_id", asset_services), technologies.c.gone_at.is_(None)
+    )
+
+
+def _technologies() -> ColumnElement[list[str]]:
+    labels = func.array_agg(aggregate_order_by(_TECHNOLOGY, technologies.c.name), type_=ARRAY(Text))
+    return _select_technologies(func.coalesce(labels, array([], type_=Text))).scalar_subquery()

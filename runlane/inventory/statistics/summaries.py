@@ -1,0 +1,314 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Precomputed summaries of each target (inventory counts and latest run), and their totals per workspace.
+
+An event does not change the counts directly. It marks the summary as out of date, and a background task then
+recounts the inventory. Duplicate or reordered events are therefore harmless.
+
+Each summary's "latest run" is also updated in the background, in chunks, because one run can have 100,000
+targets.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
+from runlane.db.crud import require_found
+from runlane.inventory.counts import IS_COUNTED
+from runlane.inventory.statistics.model import AffectedResources
+from runlane.inventory.targets.overlaps import request_recount
+from runlane.scanning.tools.records import RecordSeverity
+
+RUNS_PER_CHUNK: Final = 10
+TARGETS_PER_RUN: Final = 1_000
+"""Targets of one run per chunk. A larger run then moves to the end of the queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class SummaryRow:
+    """Counts of the current inventory, and of open findings by severity."""
+
+    assets: int
+    ports: int
+    services: int
+    info: int
+    low: int
+    medium: int
+    high: int
+    critical: int
+    scanned_at: datetime | None
+    stale_since: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class TargetSummaryRow(SummaryRow):
+    """A target's summary. The `run_` fields describe its latest run, if any."""
+
+    target_id: UUID
+    value: str
+    refreshed_at: datetime | None
+    run_id: UUID | None
+    run_name: str | None
+    run_status: str | None
+    run_created_at: datetime | None
+    run_closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class WorkspaceSummaryRow(SummaryRow):
+    targets: int
+    runs_open: int
+
+
+# A run that is already queued restarts from its first target.
+_QUEUE_RUNS: Final = """
+INSERT INTO pending_summary_runs AS s (workspace_id, run_id)
+SELECT h.workspace_id, h.id FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
+JOIN job_histories h ON h.workspace_id = e.workspace_id AND h.id = e.id
+ORDER BY h.workspace_id, h.id
+ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
+"""
+
+
+async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
+    """Schedule background updates of target summaries after targets, assets or runs changed. Idempotent.
+
+    For a changed target or asset, the target's inventory will be recounted. For a changed run, the "latest
+    run" fields of the run's targets will be updated.
+    """
+    await request_recount(conn, affected.targets, affected.assets)
+    if affected.runs:
+        await queue_runs(conn, affected.runs)
+
+
+async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
+    """Schedule an update of the "latest run" shown in the summary of each target of these runs. Idempotent.
+
+    `runs` holds `(workspace id, run id)` pairs. `apply_queued_runs` performs the update in the background.
+    """
+    await conn.execute(_QUEUE_RUNS, *_unzip(runs))
+
+
+# Skips the runs that the lane is queueing right now instead of waiting for it.
+_CLAIM_RUNS: Final = """
+WITH taken AS MATERIALIZED (
+  SELECT workspace_id, run_id, after_id FROM pending_summary_runs
+  ORDER BY due_at LIMIT $1 FOR UPDATE SKIP LOCKED
+)
+SELECT q.workspace_id, q.run_id, r.target_ids
+FROM taken q CROSS JOIN LATERAL (
+  SELECT coalesce(array_agg(target_id ORDER BY target_id), '{}') AS target_ids FROM (
+    SELECT target_id FROM run_targets
+    WHERE workspace_id = q.workspace_id AND run_id = q.run_id AND target_id > q.after_id
+    ORDER BY target_id LIMIT $2
+  ) AS next
+) AS r
+"""
+
+# A finding's new severity is the only change to the counts that has no event. A closed run therefore marks
+# a target as stale only if it has open findings.
+_NEEDS_RECOUNT: Final = """excluded.invalidations > 0
+  AND s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0"""
+
+# The latest values win, so run order does not matter. An import, rescan or retest is never the last run.
+_RECORD_RUNS: Final = f"""
+INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
+  invalidations)
+SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.id, h.created_at,
+       max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY e.workspace_id, e.target_id),
+       max((r.closed_at IS NOT NULL)::int) OVER (PARTITION BY e.workspace_id, e.target_id)
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, target_id)
+JOIN job_histories r ON r.workspace_id = e.workspace_id AND r.id = e.run_id
+LEFT JOIN LATERAL (SELECT r.id, r.status, r.created_at, r.closed_at) h
+  ON r.rescan_of IS NULL AND r.kind <> 'import'
+ORDER BY e.workspace_id, e.target_id, h.created_at DESC NULLS LAST, h.id DESC
+ON CONFLICT (workspace_id, target_id) DO UPDATE SET
+  last_run_id = CASE WHEN (excluded.last_run_at, excluded.last_run_id) < (s.last_run_at, s.last_run_id)
+                     THEN s.last_run_id ELSE coalesce(excluded.last_run_id, s.last_run_id) END,
+  last_run_at = greatest(s.last_run_at, excluded.last_run_at),
+  scanned_at = greatest(s.scanned_at, excluded.scanned_at),
+  stale_since = coalesce(s.stale_since, CASE WHEN {_NEEDS_RECOUNT} THEN excluded.stale_since END),
+  invalidations = s.invalidations + ({_NEEDS_RECOUNT})::int
+RETURNING s.workspace_id, s.target_id, s.invalidations > old.invalidations AS needs_recount
+"""
+
+_ADVANCE_RUNS: Final = """
+UPDATE pending_summary_runs s SET after_id = e.after_id, due_at = clock_timestamp()
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, after_id)
+WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
+"""
+
+_DEQUEUE_RUNS: Final = """
+DELETE FROM pending_summary_runs s USING unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, run_id)
+WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
+"""
+
+
+async def apply_queued_runs(conn: Connection) -> int:
+    """Update the "latest run" fields of target summaries, and return the number of targets processed.
+
+    `queue_runs` schedules these updates. Each call processes only one chunk of them, oldest first. Safe to
+    retry after a rollback. Do not call this concurrently with `refresh_stale`, or a finding's new severity
+    could be missed.
+    """
+    # Uses the index pending_summary_runs_due.
+    targets, finished, unfinished = [], [], []
+    for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
+        targets += [(workspace_id, run_id, target_id) for target_id in target_ids]
+        if len(target_ids) < TARGETS_PER_RUN:
+            finished.append((workspace_id, run_id))
+        else:
+            unfinished.append((workspace_id, run_id, target_ids[-1]))
+    if targets:
+        rows = await conn.fetch(_RECORD_RUNS, *zip(*targets, strict=True))
+        await request_recount(conn, [(row[0], row[1]) for row in rows if row["needs_recount"]])
+    if finished:
+        await conn.execute(_DEQUEUE_RUNS, *_unzip(finished))
+    if unfinished:
+        await conn.execute(_ADVANCE_RUNS, *zip(*unfinished, strict=True))
+    return len(targets)
+
+
+_STALE: Final = """
+SELECT workspace_id, target_id, invalidations FROM target_summaries
+WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
+"""
+
+# Rows are locked only after counting, so the lane never waits for a count. Rows that the lane holds are
+# skipped and stay stale. A row invalidated during the count moves to the end of the queue.
+_RECOUNT: Final = f"""
+WITH counted AS MATERIALIZED (
+  SELECT g.workspace_id, g.target_id, g.invalidations, live.*, open.*
+  FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, invalidations)
+  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = g.target_id OFFSET 0) t
+  CROSS JOIN LATERAL (
+    SELECT count(*) AS assets,
+           coalesce(sum((SELECT count(*) FROM ports p WHERE p.workspace_id = a.workspace_id
+                         AND p.asset_id = a.id AND p.closed_at IS NULL)), 0) AS ports,
+           coalesce(sum((SELECT count(*) FROM asset_services s WHERE s.workspace_id = a.workspace_id
+                         AND s.asset_id = a.id AND s.closed_at IS NULL)), 0) AS services
+    FROM {contained_sql("t")} a
+    WHERE a.gone_at IS NULL
+  ) AS live
+  CROSS JOIN LATERAL (
+    SELECT count(*) FILTER (WHERE v.effective_severity = 'info') AS info,
+           count(*) FILTER (WHERE v.effective_severity = 'low') AS low,
+           count(*) FILTER (WHERE v.effective_severity = 'medium') AS medium,
+           count(*) FILTER (WHERE v.effective_severity = 'high') AS high,
+           count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
+    FROM {contained_sql("t")} a
+    JOIN vulnerabilities v ON v.workspace_id = a.workspace_id AND v.asset_id = a.id
+    WHERE {IS_COUNTED}
+  ) AS open
+), held AS MATERIALIZED (
+  SELECT s.workspace_id, s.target_id, s.invalidations = c.invalidations AS is_current
+  FROM counted c
+  JOIN target_summaries s ON s.workspace_id = c.workspace_id AND s.target_id = c.target_id
+  ORDER BY s.workspace_id, s.target_id
+  FOR UPDATE OF s SKIP LOCKED
+)
+UPDATE target_summaries s SET
+  assets = c.assets, ports = c.ports, services = c.services, findings_info = c.info, findings_low = c.low,
+  findings_medium = c.medium, findings_high = c.high, findings_critical = c.critical,
+  refreshed_at = clock_timestamp(), stale_since = CASE WHEN NOT held.is_current THEN clock_timestamp() END
+FROM counted c
+JOIN held ON held.workspace_id = c.workspace_id AND held.target_id = c.target_id
+WHERE s.workspace_id = c.workspace_id AND s.target_id = c.target_id
+"""
+
+
+async def refresh_stale(conn: Connection, limit: int) -> int:
+    """Recount the assets and findings of up to `limit` targets whose summaries are out of date.
+
+    Returns the number of updated summaries. The summaries that have been out of date longest go first. Do not
+    call this concurrently, or an old count could overwrite a newer one.
+    """
+    # Uses the index target_summaries_stale.
+    stale = await conn.fetch(_STALE, limit)
+    return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True)) if stale else 0
+
+
+_REBUILD: Final = """
+INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at)
+SELECT DISTINCT ON (t.workspace_id, t.id) t.workspace_id, t.id, h.id, h.created_at,
+       max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY t.workspace_id, t.id)
+FROM targets t
+LEFT JOIN run_targets r ON r.workspace_id = t.workspace_id AND r.target_id = t.id
+LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id AND h.rescan_of IS NULL
+  AND h.kind <> 'import'
+WHERE t.deleted_at IS NULL
+ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC
+ON CONFLICT (workspace_id, target_id) DO UPDATE SET
+  last_run_id = excluded.last_run_id, last_run_at = excluded.last_run_at, scanned_at = excluded.scanned_at,
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
+"""
+
+
+async def rebuild_all(conn: Connection) -> int:
+    """Schedule a recount of every target's assets and findings, and return the number of targets.
+
+    This reads all targets and runs.
+    """
+    return await query.execute(conn, _REBUILD)
+
+
+_COLUMNS: Final = """
+  coalesce(s.assets, 0) AS assets, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
+  coalesce(s.findings_info, 0) AS info, coalesce(s.findings_low, 0) AS low,
+  coalesce(s.findings_medium, 0) AS medium, coalesce(s.findings_high, 0) AS high,
+  coalesce(s.findings_critical, 0) AS critical
+"""
+
+_TARGET_SUMMARY: Final = f"""
+SELECT t.id AS target_id, t.value, {_COLUMNS}, s.scanned_at, s.refreshed_at,
+       coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END) AS stale_since,
+       h.id AS run_id, h.name AS run_name, h.status AS run_status, h.created_at AS run_created_at,
+       h.closed_at AS run_closed_at
+FROM targets t
+LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
+LEFT JOIN job_histories h ON h.workspace_id = s.workspace_id AND h.id = s.last_run_id
+WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.deleted_at IS NULL
+"""
+
+_TOTALS: Final = ", ".join(
+    f"coalesce(sum(s.{name}) FILTER (WHERE t.is_outermost), 0)::bigint AS {name.removeprefix('findings_')}"
+    for name in ("assets", "ports", "services", *(f"findings_{severity}" for severity in RecordSeverity))
+)
+
+_WORKSPACE_SUMMARY: Final = f"""
+SELECT count(*) AS targets, {_TOTALS},
+       max(s.scanned_at) AS scanned_at,
+       min(coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END)) AS stale_since,
+       (SELECT count(*) FROM job_histories h WHERE h.workspace_id = $1 AND h.closed_at IS NULL) AS runs_open
+FROM {OUTERMOST_TARGETS} t
+LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
+WHERE t.workspace_id = $1
+"""
+
+
+async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetSummaryRow:
+    """Return a target's summary, or raise `target.not_found`."""
+    summary = (await get_target_summaries(conn, workspace_id, [target_id])).get(target_id)
+    return require_found(summary, "target", target_id, "List targets with `runlane target list`.")
+
+
+async def get_target_summaries(
+    conn: Connection, workspace_id: UUID, target_ids: Collection[UUID]
+) -> dict[UUID, TargetSummaryRow]:
+    """Return summaries by target id. Deleted and unknown targets are omitted."""
+    rows = await query.fetch_all(conn, _TARGET_SUMMARY, TargetSummaryRow, workspace_id, target_ids)
+    return {row.target_id: row for row in rows}
+
+
+async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
+    """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets."""
+    # Uses the index job_histories_open_by_workspace.
+    return await query.fetch_one(conn, _WORKSPACE_SUMMARY, WorkspaceSummaryRow, workspace_id)
+
+
+def _unzip(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:
+    return [first for first, _ in pairs], [second for _, second in pairs]

@@ -1,0 +1,388 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Manual triage of findings: their status, assignee, due date, severity, comments and timeline.
+
+Later scans change only the status, and not that of an accepted or false positive finding.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta
+from enum import StrEnum
+from typing import Any, Final, TypedDict
+from uuid import UUID
+
+from sqlalchemy import Date, case, cast, func, select, update
+
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.payloads.inventory import (
+    VulnerabilitiesUpdated,
+    VulnerabilityChanged,
+    VulnerabilityDetected,
+    VulnerabilityStatusUpdated,
+    VulnerabilityUpdated,
+)
+from runlane.bridge.events.policy import CAUSE_BULK
+from runlane.core import names
+from runlane.core.errors import Invalid, NotFound
+from runlane.core.offload import run_in_thread
+from runlane.core.redaction.scrub import scrub_text
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.tables import finding_activity, members, service_coverage, vulnerabilities
+from runlane.scanning.tools.records import RecordSeverity
+
+MAX_FINDINGS: Final = 1_000
+"""Maximum number of IDs in one triage request."""
+
+
+class FindingStatus(StrEnum):
+    """The triage status of a finding."""
+
+    OPEN = "open"
+    CONFIRMED = "confirmed"
+    """Open and verified by a user."""
+    UNREACHABLE = "unreachable"
+    """Its service has gone, which proves no fix. Only scans set this status."""
+    RESOLVED = "resolved"
+    CLOSED = "closed"
+    """No longer tracked, without a verified fix."""
+    ACCEPTED = "accepted"
+    FALSE_POSITIVE = "false_positive"
+
+
+IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
+"""The SQL condition for an open finding. Prefix it with the table alias."""
+
+IS_UNSETTLED: Final = "status IN ('open', 'confirmed', 'unreachable')"
+"""The SQL condition for a finding that a scan may resolve. Prefix it with the table alias."""
+
+OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
+_ALERTING_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
+"""An unreachable finding opens again without an alert, so a rise in its severity cannot wait until then."""
+TODAY: Final = cast(func.timezone(query.inline("UTC"), func.statement_timestamp()), Date)
+ASSIGNEE: Final = (
+    select(members.c.subject)
+    .where(
+        members.c.workspace_id == vulnerabilities.c.workspace_id,
+        members.c.id == vulnerabilities.c.assignee_id,
+    )
+    .scalar_subquery()
+)
+_LAST_OPEN_SEVERITY: Final = case(
+    (vulnerabilities.c.status.in_(_ALERTING_STATUSES), vulnerabilities.c.effective_severity),
+    else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
+)
+"""A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
+
+
+class FindingChanges(TypedDict, total=False):
+    """The values to set. None clears a value. Dates are in UTC and include the whole day."""
+
+    status: FindingStatus
+    accepted_until: date | None
+    """Requires the status `accepted`. Setting a status without it clears it."""
+    assignee: str | None
+    """A member's email address or user name."""
+    due_on: date | None
+    severity_override: str | None
+
+
+_WORDING: Final = {
+    "status": ("Marked as {}.", ""),
+    "accepted_until": ("Accepted until {}.", "Expiry removed."),
+    "assignee": ("Assigned to {}.", "Unassigned."),
+    "due_on": ("Due on {}.", "Due date removed."),
+    "severity_override": ("Severity set to {}.", "Severity reset."),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ActivityRow:
+    """An entry in a finding's timeline. `actor` is None for an automatic change."""
+
+    id: UUID
+    actor: str | None
+    changes: dict[str, str | None]
+    comment: str | None
+    created_at: datetime
+
+    @property
+    def summary(self) -> str:
+        return " ".join(_describe(self.changes)) or "Commented."
+
+
+_RECORD_ACTIVITY: Final = """
+INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
+SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
+"""
+
+
+async def update_findings(
+    conn: Connection,
+    workspace_id: UUID,
+    finding_ids: Collection[UUID],
+    changes: FindingChanges,
+    audit: AuditContext,
+    comment: str | None = None,
+) -> int:
+    """Change or comment on findings, and return how many got a timeline entry. Idempotent without a comment.
+
+    Raises:
+        NotFound: `finding.not_found`.
+        Invalid: `finding.assignee`, the assignee is not a member.
+    """
+    ids, v = set(finding_ids), vulnerabilities.c
+    rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
+    if len(rows) != len(ids):
+        detail = f"Only {len(rows)} of {len(ids)} findings exist in this workspace. Check the IDs."
+        raise NotFound(detail, code="finding.not_found")
+    now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
+    wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
+    values = await _to_columns(conn, workspace_id, wanted, audit, now)
+    reason, comment = audit.clean_reason, comment and scrub_text(comment)
+    differences = {row["id"]: _compare(row, wanted, reason) for row in rows}
+    if changed := [key for key, difference in differences.items() if difference]:
+        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
+        await query.execute(conn, statement.values(values | {"last_open_severity": _LAST_OPEN_SEVERITY}))
+    entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
+    for row, difference in entries:
+        if row["upgrade"] and _is_raised(row, difference):  # Only exposures that alerted report their end.
+            own = update(service_coverage).filter_by(workspace_id=workspace_id, service_id=row["service_id"])
+            alerted_ids = func.array_append(service_coverage.c.alerted_ids, row["id"])
+            await query.execute(conn, own.values(alerted_ids=alerted_ids))
+    text = "\n".join(filter(None, (reason, comment))) or None
+    await conn.execute(
+        _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
+    )
+    events = _build_events(workspace_id, entries, audit, comment, now, is_bulk=len(ids) > 1)
+    await outbox.insert(conn, await run_in_thread(workspace_id, lambda: list(events)))
+    if changed and changes.keys() - {"status"}:  # Status events are audited themselves.
+        subject = (
+            names.workspace_subject(workspace_id) if changed[1:] else names.vulnerability_subject(changed[0])
+        )
+        summary = f"{' '.join(_describe(changes))} Findings: {len(changed)}."
+        await record_audit(
+            conn, audit, AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
+        )
+    return len(entries)
+
+
+async def list_activity(
+    conn: Connection, workspace_id: UUID, finding_id: UUID, page: PageRequest
+) -> Page[ActivityRow]:
+    """List a finding's timeline, by default newest first."""
+    statement = select(finding_activity).filter_by(workspace_id=workspace_id, finding_id=finding_id)
+    return await fetch_page(conn, statement, {"created_at": (finding_activity.c.id,)}, page, ActivityRow)
+
+
+_IS_EXPIRED: Final = (vulnerabilities.c.accepted_until < TODAY) & (
+    vulnerabilities.c.status == FindingStatus.ACCEPTED
+)
+
+
+async def find_expired(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return one page of the accepted findings whose last day has passed, across all workspaces."""
+    key = vulnerabilities.c.id
+    return await query.fetch_values(
+        conn, select(key).where(_IS_EXPIRED, key > after).order_by(key).limit(limit)
+    )
+
+
+async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
+    """End the acceptances that `find_expired` found, and return their IDs. Idempotent.
+
+    A finding reopens, unless its service has gone or it is an exposure that is known to be fixed.
+    """
+    locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
+    return await _change_status(conn, _EXPIRE, locked)
+
+
+def _is_long_unreachable(days: int) -> query.Condition:
+    return vulnerabilities.c.unreachable_at + timedelta(days=days) < func.statement_timestamp()
+
+
+async def find_long_unreachable(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+    """Return one page of the findings that have been unreachable for `days` days, across all workspaces."""
+    key = vulnerabilities.c.id
+    statement = select(key).where(_is_long_unreachable(days), key > after)
+    return await query.fetch_values(conn, statement.order_by(key).limit(limit))
+
+
+async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Close the findings that `find_long_unreachable` found, and return their IDs. Idempotent."""
+    locked = await _lock(conn, _is_long_unreachable(days), query.any_of(vulnerabilities.c.id, finding_ids))
+    return await _change_status(conn, _CLOSE, locked)
+
+
+async def _change_status(conn: Connection, statement: str, locked: Sequence[Record]) -> list[UUID]:
+    rows = await conn.fetch(statement, [row["id"] for row in locked])
+    leaves = EVENT_CATALOG.vulnerability
+    by_status = {
+        "open": leaves.reopened,
+        "unreachable": leaves.unreachable,
+        "resolved": leaves.resolved,
+        "closed": leaves.closed,
+    }
+    events = [
+        envelope(
+            by_status[row["status"]],
+            VulnerabilityChanged(**_identify(row)),
+            workspace_id=row["workspace_id"],
+            subject=names.vulnerability_subject(row["id"]),
+            ordinal=row["at"].isoformat(),
+        )
+        for row in rows
+        if row["is_announced"]
+    ]
+    silent = {row["id"]: row for row in rows if row["is_announced"] and row["status"] == "unreachable"}
+    for before in locked:
+        if (row := silent.get(before["id"])) and _is_raised(before, {"status": row["status"]}):
+            subject, ordinal = names.vulnerability_subject(row["id"]), row["at"].isoformat()
+            about = {"workspace_id": row["workspace_id"], "subject": subject, "ordinal": ordinal}
+            events.append(envelope(leaves.detected, _describe_rise(before, row), **about))
+    await outbox.insert(conn, events)
+    return [row["id"] for row in rows]
+
+
+# Of the exposures that one upgrade closes, only those that have alerted cause an event.
+_CHANGED: Final = """
+WHERE v.id = ANY($1::uuid[])
+RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, status,
+          statement_timestamp() AS at,
+          verdict IS NULL OR verdict <> 'possible' AND NOT EXISTS (
+            SELECT FROM service_coverage c
+            WHERE c.workspace_id = v.workspace_id AND c.service_id = v.service_id
+              AND v.id <> ALL (c.alerted_ids)
+          ) AS is_announced
+"""
+
+_EXPIRE: Final = f"""
+UPDATE vulnerabilities v
+SET accepted_until = NULL, triage = NULL, (status, resolved_at, unreachable_at, status_reason) = (
+  SELECT next, CASE next WHEN 'resolved' THEN statement_timestamp() END,
+    CASE next WHEN 'unreachable' THEN statement_timestamp() END,
+    CASE next WHEN 'unreachable' THEN 'The service has gone.' END
+  FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
+    LATERAL (SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
+                         WHEN v.last_seen < GREATEST(a.gone_at, s.closed_at) THEN 'unreachable'
+                         ELSE 'open' END AS next) g
+  WHERE a.id = v.asset_id)
+{_CHANGED}"""
+
+_CLOSE: Final = f"""
+UPDATE vulnerabilities v
+SET status = 'closed', closed_at = statement_timestamp(), unreachable_at = NULL, triage = NULL
+{_CHANGED}"""
+
+
+async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
+    """Lock findings in the same order as a merge, to avoid deadlocks."""
+    v = vulnerabilities.c
+    statement = (
+        select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
+        .add_columns(v.status, v.accepted_until, v.due_on, v.severity_override)
+        .add_columns(v.url, v.upgrade, v.service_id, _LAST_OPEN_SEVERITY.label("previous_severity"))
+        .where(*conditions)
+        .order_by(v.workspace_id, v.fingerprint)
+    )
+    return await query.fetch_records(conn, statement.with_for_update(key_share=True))
+
+
+async def _to_columns(
+    conn: Connection, workspace_id: UUID, changes: Mapping[str, object], audit: AuditContext, now: datetime
+) -> dict[str, object]:
+    values = dict(changes)
+    if "assignee" in values:
+        name = values.pop("assignee")
+        member = select(members.c.id).filter_by(workspace_id=workspace_id, subject=name, removed_at=None)
+        values["assignee_id"] = await query.fetch_value(conn, member)
+        if name and not values["assignee_id"]:
+            detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
+            raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
+    if "status" in values:
+        for status in (FindingStatus.UNREACHABLE, FindingStatus.RESOLVED, FindingStatus.CLOSED):
+            since = func.coalesce(vulnerabilities.c[f"{status}_at"], now)
+            values[f"{status}_at"] = since if values["status"] == status else None
+        values["status_reason"] = None
+        values["triage"] = {"by": audit.name, "reason": audit.clean_reason, "at": now.isoformat()}
+        values["missed"] = 0
+    return values
+
+
+def _compare(row: Record, wanted: Mapping[str, object], reason: str | None) -> dict[str, object]:
+    """Return the wanted values that a finding lacks. The same status with another reason is a change."""
+    has_new_reason = reason != (row["triage"] or {}).get("reason")
+    return {
+        name: value
+        for name, value in wanted.items()
+        if row[name] != value or (name == "status" and has_new_reason)
+    }
+
+
+def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
+    return tuple(
+        if_set.format(str(changes[name]).replace("false_positive", "false positive"))
+        if changes[name]
+        else if_cleared
+        for name, (if_set, if_cleared) in _WORDING.items()
+        if name in changes
+    )
+
+
+def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
+    """Return the fields of `VulnerabilityPayload`."""
+    return {
+        "vulnerability_id": row["id"],
+        "asset_id": row["asset_id"],
+        "check_id": row["check_id"],
+        "severity": row["severity_override"] or row["severity"],
+    }
+
+
+def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
+    """Return whether the changes leave a finding open or unreachable, and more severe than it last was."""
+    after, rank = dict(row) | dict(changes), list(RecordSeverity).index
+    severity = _identify(after)["severity"]
+    return after["status"] in _ALERTING_STATUSES and rank(severity) > rank(row["previous_severity"])
+
+
+def _describe_rise(before: Record, after: Record | Mapping[str, object]) -> VulnerabilityDetected:
+    details = {name: before[name] for name in ("url", "previous_severity")}
+    return VulnerabilityDetected(**_identify(after), **details)
+
+
+def _build_events(
+    workspace_id: UUID,
+    entries: Sequence[tuple[Record, dict[str, Any]]],
+    audit: AuditContext,
+    comment: str | None,
+    now: datetime,
+    *,
+    is_bulk: bool,
+) -> Iterator[Envelope]:
+    leaves, reason = EVENT_CATALOG.vulnerability, audit.clean_reason
+    shared: dict[str, Any] = {"workspace_id": workspace_id, "ordinal": now.isoformat(), "actor": audit.actor}
+    statuses = []
+    for row, changes in entries:
+        finding = _identify(dict(row) | changes)
+        about = shared | {
+            "subject": names.vulnerability_subject(row["id"]),
+            "cause": CAUSE_BULK if is_bulk else None,
+        }
+        others = dict(changes)
+        if status := others.pop("status", None):
+            statuses.append(status)
+            moved = VulnerabilityStatusUpdated(**finding, before=row["status"], after=status, reason=reason)
+            yield envelope(leaves.status.updated, moved, **about)
+        if _is_raised(row, changes):
+            others.pop("severity_override", None)
+            yield envelope(leaves.detected, _describe_rise(row, dict(row) | changes), **about)
+        if others or comment:
+            updated = VulnerabilityUpdated(**finding, changes=_describe(others), comment=comment)
+            yield envelope(leaves.updated, updated, **about)
+    if is_bulk and statuses:
+        total = VulnerabilitiesUpdated(vulnerabilities=len(statuses), after=statuses[0], reason=reason)
+        yield envelope(leaves.bulk_updated, total, subject=names.workspace_subject(workspace_id), **shared)

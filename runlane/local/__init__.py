@@ -1,0 +1,1 @@
+"""Running Runlane on one machine: embedded servers, the lab network and the doctor."""

@@ -1,0 +1,81 @@
+"""Checks of the local host: settings, secrets, disk space and executables."""
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from runlane.local.doctor.results import CheckLevel, CheckResult
+from runlane.local.embedded.errors import ServerNotFound, StackError
+from runlane.local.embedded.selection import predict_binary
+from runlane.local.embedded.urls import EXTERNAL_VARIABLES
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.adapters import PROGRAMS, required_programs
+from runlane.scanning.worker.children import Launcher
+from runlane.scanning.worker.tool_detection import detect_tools
+from runlane.settings import Settings, alias_conflicts, unknown_variables
+from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
+
+MIN_FREE_BYTES: Final = 1 << 30
+
+
+def check_installation(settings: Settings) -> list[CheckResult]:
+    """Check the environment variables' names and the server executables."""
+    servers = [_check_embedded_server(name, settings) for name in EXTERNAL_VARIABLES]
+    return [_check_variables(), *servers]
+
+
+async def check_toolsets(_settings: Settings) -> list[CheckResult]:
+    """Check which toolsets can run on this host. A missing one is not a failure."""
+    slots = {str(TOOLS[name].toolset): 1 for name in PROGRAMS}
+    with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
+        async with Launcher() as launcher:
+            tools = await detect_tools(slots, launcher, Path(work_dir))
+    details = {
+        toolset: ", ".join(tools.paths[program.name] for program in required_programs(toolset))
+        for toolset in tools.slots
+    } | {toolset: f"Disabled: {reason}" for toolset, reason in tools.disabled.items()}
+    return [CheckResult(f"optional {toolset}", CheckLevel.OK, details[toolset]) for toolset in slots]
+
+
+def check_machine(settings: Settings) -> list[CheckResult]:
+    """Check free disk space, the length of `RUNLANE_KEY_PEPPER`, and whether any settings conflict."""
+    pepper = len(settings.key_pepper.get_secret_value())
+    strong = pepper >= MIN_PEPPER_LENGTH
+    detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."
+    state_dir = settings.state_dir.absolute()
+    folder = next(path for path in (state_dir, *state_dir.parents) if path.exists())
+    free = shutil.disk_usage(folder).free
+    level = CheckLevel.OK if free > MIN_FREE_BYTES else CheckLevel.WARN
+    return [
+        CheckResult("key pepper", CheckLevel.OK if strong else CheckLevel.FAIL, detail),
+        CheckResult("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}"),
+        *(CheckResult("settings", CheckLevel.WARN, conflict) for conflict in alias_conflicts(settings)),
+    ]
+
+
+def _check_variables() -> CheckResult:
+    unknown = unknown_variables()
+    if unknown:
+        return CheckResult(
+            "settings", CheckLevel.WARN, f"Unknown variables (check the spelling): {', '.join(unknown)}"
+        )
+    return CheckResult("settings", CheckLevel.OK, "All RUNLANE_* variables are recognized.")
+
+
+def _check_embedded_server(server: str, settings: Settings) -> CheckResult:
+    title = f"embedded {server}"
+    try:
+        binary = predict_binary(settings.state_dir, server, os.environ)
+    except ServerNotFound as error:
+        if all(
+            getattr(settings, name.removeprefix("RUNLANE_").lower()) for name in EXTERNAL_VARIABLES[server]
+        ):
+            return CheckResult(title, CheckLevel.OK, "Not installed and not needed.")
+        return CheckResult(title, CheckLevel.WARN, f"Needed only by `runlane up`. {error.detail}")
+    except StackError as error:
+        return CheckResult(title, CheckLevel.FAIL, error.detail)
+    if binary is None:
+        return CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
+    return CheckResult(title, CheckLevel.OK, f"{binary} ({binary.source}: {binary.path})")

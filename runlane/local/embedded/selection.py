@@ -1,0 +1,192 @@
+"""The choice of executables for a local installation's servers, such as PostgreSQL.
+
+A path in an environment variable takes precedence. Otherwise, if a server already has data, its executable
+comes from the same source as before, such as conda-forge. The executable of a new server comes from
+conda-forge if possible, and otherwise from a Python wheel. The choices are recorded in `servers.json`.
+"""
+
+import asyncio
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from runlane.core.files import write_private
+from runlane.local.embedded import binaries, conda
+from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Source
+from runlane.local.embedded.conda import Report
+from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.privileges import unprivileged_identity
+
+SOURCE_VARIABLE: Final = "RUNLANE_SERVER_SOURCE"
+AUTO: Final = "auto"
+
+_RECORD_FILE: Final = "servers.json"
+_RECORDS: Final = TypeAdapter(dict[str, Binary])
+
+
+async def select_binaries(
+    folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
+) -> dict[str, Binary]:
+    """Choose and record an executable for each server, installing them from conda-forge if necessary.
+
+    Raises:
+        StackError: A variable is invalid, or there is no supported executable that can read a server's data.
+    """
+    requested, records = _requested_source(env), read_records(folder)
+    # Report a wrong path before spending time on a download.
+    chosen = await _locate_all(folder, {name: Source.PATH for name in servers if _has_path(name, env)}, env)
+    others = [name for name in servers if name not in chosen]
+    kept = {name: source for name in others if (source := _existing_source(folder, name))}
+    if Source.CONDA_FORGE in kept.values():
+        try:
+            await conda.install(conda.PACKAGES, env, report)
+        except StackError as error:
+            detail = (
+                f"The data in {folder} needs the servers from conda-forge, which are no longer installed."
+            )
+            raise StackError(f"{detail} {error.detail}") from error
+    if requested is not None and set(kept.values()) - {requested}:
+        report(f"{folder} keeps the servers that created it. {SOURCE_VARIABLE} applies to new folders.")
+    chosen |= await _locate_all(folder, kept, env)
+    if new := [name for name in others if name not in kept]:
+        chosen |= await _select_new(folder, new, env, report)
+    write_private(folder / _RECORD_FILE, _RECORDS.dump_json(records | chosen, indent=1))
+    return chosen
+
+
+def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary | None:
+    """Return the executable that a local installation would choose for `server` at its next start.
+
+    Returns None if the executable would first have to be installed from conda-forge.
+
+    Raises:
+        StackError: The start would fail.
+    """
+    requested = _requested_source(env)
+    source = Source.PATH if _has_path(server, env) else _existing_source(folder, server) or requested
+    is_installed, installer = conda.is_installed(conda.PACKAGES, env), conda.find_installer(env)
+    if source is None:
+        source = Source.CONDA_FORGE if is_installed or installer else Source.WHEELS
+    if source is Source.CONDA_FORGE and not is_installed and installer:
+        return None
+    return _locate(folder, server, source, env)
+
+
+async def _select_new(
+    folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
+) -> dict[str, Binary]:
+    requested = _requested_source(env)
+    problem = None
+    if requested is not Source.WHEELS:
+        try:
+            await conda.install(conda.PACKAGES, env, report)
+            chosen = await _locate_all(folder, dict.fromkeys(servers, Source.CONDA_FORGE), env)
+            if "postgres" in chosen:
+                await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
+        except StackError as error:
+            if requested is Source.CONDA_FORGE:
+                raise StackError(
+                    f"{SOURCE_VARIABLE} is {requested}, but the conda-forge builds of PostgreSQL and the "
+                    f"other servers could not be set up. {error.detail}"
+                ) from error
+            problem = error.detail
+        else:
+            report(f"Using {', '.join(map(str, chosen.values()))} from conda-forge.")
+            return chosen
+    if problem is not None:
+        report(f"The servers from conda-forge are not available. {problem}")
+    chosen = await _locate_all(folder, dict.fromkeys(servers, Source.WHEELS), env)
+    if problem is not None:
+        for source, origin in ((Source.WHEELS, "third-party wheels"), (Source.PATH, "the system")):
+            if names := [str(binary) for binary in chosen.values() if binary.source is source]:
+                report(f"Using {', '.join(names)} from {origin} instead.")
+    return chosen
+
+
+async def _locate_all(
+    folder: Path, sources: Mapping[str, Source], env: Mapping[str, str]
+) -> dict[str, Binary]:
+    lookups = (asyncio.to_thread(_locate, folder, name, source, env) for name, source in sources.items())
+    return dict(zip(sources, await asyncio.gather(*lookups), strict=True))
+
+
+def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -> Binary:
+    previous = _previous_binary(folder, server)
+    remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
+    if (binary := binaries.from_variable(server, env)) is None:
+        if source is Source.PATH and previous is not None:
+            try:
+                binary = binaries.inspect(server, previous.path, source)
+            except StackError as error:
+                raise StackError(
+                    f"The data in {folder / server} was written by {previous}, but that executable can no "
+                    f"longer be used. {error.detail} {remedy}"
+                ) from error
+        elif source is Source.CONDA_FORGE:
+            binary = binaries.from_conda(server, env)
+        else:
+            binary = binaries.from_wheel_or_system(server, env)
+    if previous is not None and not _can_replace(binary, previous):
+        if previous.product == binaries.GARAGE and _has_path(server, env):
+            remedy = f"Unset {PATH_VARIABLES[server]} to keep using Garage."
+        raise StackError(
+            f"The data in {folder / server} was written by {previous} and cannot be used with {binary} at "
+            f"{binary.path}. {remedy}"
+        )
+    return binary
+
+
+def _can_replace(binary: Binary, previous: Binary) -> bool:
+    """Return whether `binary` can read the data files written by `previous`. Downgrades are not supported."""
+    if binary.product != previous.product:
+        return False
+    if binary.product == binaries.POSTGRES.name:
+        return binary.version[0] == previous.version[0]
+    return binary.version[:2] >= previous.version[:2]
+
+
+def _previous_binary(folder: Path, server: str) -> Binary | None:
+    if not (folder / server).exists():
+        return None
+    if (binary := read_records(folder).get(server)) is None:
+        raise StackError(
+            f"{folder / _RECORD_FILE} does not say which program wrote {folder / server}. Restore that file "
+            "from a backup, or use a new state folder."
+        )
+    return binary
+
+
+def _existing_source(folder: Path, server: str) -> Source | None:
+    return binary.source if (binary := _previous_binary(folder, server)) else None
+
+
+def _requested_source(env: Mapping[str, str]) -> Source | None:
+    value = env.get(SOURCE_VARIABLE) or AUTO
+    if value not in {AUTO, Source.CONDA_FORGE, Source.WHEELS}:
+        raise StackError(
+            f"{SOURCE_VARIABLE} has the invalid value {value!r}. Use auto, conda-forge or wheels."
+        )
+    return None if value == AUTO else Source(value)
+
+
+def _has_path(server: str, env: Mapping[str, str]) -> bool:
+    return bool(env.get(PATH_VARIABLES[server]))
+
+
+def read_records(folder: Path) -> dict[str, Binary]:
+    """Return the executables that were last chosen for a state folder, by server name.
+
+    Raises:
+        StackError: The record is unreadable.
+    """
+    path = folder / _RECORD_FILE
+    try:
+        return _RECORDS.validate_json(path.read_bytes())
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValidationError) as error:
+        raise StackError(
+            f"{path} cannot be read. Restore it from a backup, or use a new state folder."
+        ) from error

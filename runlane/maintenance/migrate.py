@@ -1,0 +1,189 @@
+"""Schema migration, and the startup check that the schema is recent enough.
+
+The check accepts a schema that is newer than the code, which allows rolling upgrades. It rejects an older
+schema, which may lack tables or columns that the code needs.
+"""
+
+import asyncio
+import re
+import threading
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from functools import cache, partial
+from importlib import resources
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import asyncpg
+import structlog
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.core.backoff import Backoff, pause
+from runlane.core.errors import Unavailable
+from runlane.db import query
+from runlane.db.connection import Connection, Pool, open_connection
+from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.tables.definitions import tools
+from runlane.scanning.tools import TOOLS
+
+if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
+    from alembic.config import Config
+
+log = structlog.get_logger(__name__)
+
+SCHEMA_BEHIND_CODE: Final = "schema.behind"
+
+_MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
+_MAX_RETRY_DELAY: Final = timedelta(seconds=2)
+_REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
+_DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
+_BEFORE_BASELINE: Final = re.compile(r"[01]\d{3}_\w+")
+"""The revisions of development builds, which must not pass for newer ones. See also `deploy/restore.sh`."""
+_ALEMBIC_LOCK: Final = threading.Lock()
+"""Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
+
+
+def _config(url: str) -> "Config":
+    from alembic.config import Config
+
+    config = Config()
+    config.set_main_option("script_location", str(resources.files("migrations")))
+    config.attributes["url"] = url
+    return config
+
+
+async def upgrade(url: str) -> None:
+    """Apply the missing migrations. `url` must connect as the role that owns the schema.
+
+    Alembic runs in a thread, because the migrations start their own event loop.
+    """
+    from alembic import command
+
+    def run() -> None:
+        with _ALEMBIC_LOCK:
+            command.upgrade(_config(url), "head")
+
+    await asyncio.to_thread(run)
+
+
+async def is_at_head(url: str) -> bool:
+    """Return whether the database has all of this release's migrations, without importing Alembic.
+
+    After a rollback it also has a newer release's, which Alembic would reject.
+    """
+    async with open_connection(url) as conn:
+        return not is_behind(await get_revision(conn))
+
+
+async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
+    """Insert or update the rows of the built-in scan tools, and enable or disable `noop`."""
+    rows = [
+        {
+            "id": tool.name,
+            "category": tool.category,
+            "fans_out": tool.fans_out,
+            "toolset": tool.toolset,
+            "shape": tool.process_mode,
+            "version": tool.version,
+            "timeout_s": tool.timeout_s,
+            "parallelism": tool.parallelism,
+            "max_batch": tool.max_batch,
+            "large_max_batch": tool.large_max_batch,
+        }
+        for tool in sorted(TOOLS.values(), key=lambda tool: tool.name)
+    ]
+    statement = insert(tools).values(rows)
+    upsert = statement.on_conflict_do_update(
+        index_elements=["id"],
+        set_={name: statement.excluded[name] for name in rows[0] if name != "id"},
+        where=tools.c.workspace_id.is_(None),
+    )
+    async with pool.acquire() as conn, conn.transaction():
+        await query.execute(conn, upsert)
+        await query.execute(conn, tools.update().filter_by(id="noop").values(enabled=enable_noop))
+
+
+@cache
+def revisions() -> tuple[str, ...]:
+    """Return the Alembic revisions of this release, newest first, without importing the migration files."""
+    folder = Path(str(resources.files("migrations"))) / "versions"
+    texts = [path.read_text() for path in folder.glob("*.py")]
+    parents = {_first_match(_REVISION, text): _first_match(_DOWN_REVISION, text) for text in texts}
+    (newest,) = parents.keys() - parents.values()
+    chain = [newest]
+    while earlier := parents[chain[-1]]:
+        chain.append(earlier)
+    return tuple(chain)
+
+
+def head() -> str:
+    """Return the newest Alembic revision of this release."""
+    return revisions()[0]
+
+
+def is_behind(revision: str | None) -> bool:
+    """Return whether a schema lacks migrations. An unknown revision is assumed to be a newer release's."""
+    return revision is None or revision in revisions()[1:]
+
+
+async def get_revision(conn: Connection) -> str | None:
+    """Return the database's revision, or None if it has never been migrated.
+
+    Raises:
+        Unavailable: `schema.unsupported` if the database is from before the baseline migration.
+    """
+    try:
+        revision: str | None = await conn.fetchval("SELECT version_num FROM alembic_version")
+    except asyncpg.UndefinedTableError:
+        return None
+    if revision and _BEFORE_BASELINE.fullmatch(revision):
+        raise Unavailable(
+            f"The database is from a development build before Runlane 0.1.0 (revision {revision}) and cannot "
+            "be upgraded. It was not changed. Use an empty database, or a new RUNLANE_STATE_DIR for a local "
+            "installation. To export its data, run the build that created it.",
+            code="schema.unsupported",
+        )
+    return revision
+
+
+async def require_current(conn: Connection) -> None:
+    """Check that the database has all of this release's migrations.
+
+    Raises:
+        Unavailable: `schema.behind` if migrations are missing, or `schema.unsupported`.
+    """
+    found = await get_revision(conn)
+    if is_behind(found):
+        detail = f"The schema revision is {found or 'missing'}, but {head()} is required."
+        raise Unavailable(f"{detail} Run `runlane admin migrate`.", code=SCHEMA_BEHIND_CODE)
+
+
+async def wait_for_schema(url: str, stop: asyncio.Event) -> bool:
+    """Wait until the database is reachable and migrated. Return False if `stop` is set first."""
+    return await retry_check(partial(_connect_and_check, url), stop)
+
+
+async def retry_check(check: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
+    """Retry a schema check until it passes, logging each failure. Return False if `stop` is set first."""
+    backoff = Backoff(_MIN_RETRY_DELAY, _MAX_RETRY_DELAY)
+    while not stop.is_set():
+        try:
+            await check()
+        except Unavailable as error:
+            log.warning("schema_behind", detail=error.detail)
+        except DRIVER_ERRORS as error:
+            log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
+        else:
+            return True
+        await pause(backoff.next(), stop)
+    return False
+
+
+async def _connect_and_check(url: str) -> None:
+    async with open_connection(url) as conn:
+        await require_current(conn)
+
+
+def _first_match(pattern: re.Pattern[str], text: str) -> str:
+    match = pattern.search(text)
+    return match[1] if match else ""

@@ -1,0 +1,1 @@
+"""Entry points of the Temporal workers, the queue worker and the gateway."""

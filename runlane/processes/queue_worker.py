@@ -1,0 +1,198 @@
+"""Entry point of the queue worker, which claims work items and runs their handlers."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from typing import Final
+from uuid import uuid4
+
+import structlog
+
+from runlane.clients.egress_policy import EgressPolicy
+from runlane.core.backoff import pause
+from runlane.core.errors import Invalid
+from runlane.core.tasks import run_supervised, unless_stopped
+from runlane.db.connection import Pool, open_pool
+from runlane.db.errors import DRIVER_ERRORS, is_transient
+from runlane.knowledge import worker as knowledge
+from runlane.knowledge.feeds.loader import FeedLoader
+from runlane.processes.temporal_workers import connect_database, monitor_database
+from runlane.settings import Settings
+from runlane.work import applications
+from runlane.work.claims import PLANNER_SETTINGS, find_queues
+from runlane.work.functions import WorkerFunctions
+from runlane.work.registry import load_kinds
+from runlane.work.runner import client_functions
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.work.runner.liveness import LOCK_FOLDER, hold_lock, watch_for_dead_workers
+from runlane.work.runner.process import Program
+from runlane.work.runner.programs import built_in_program, load_application, read_modification_times
+from runlane_sdk.kinds import ClaimLane
+
+log = structlog.get_logger(__name__)
+
+RELOAD_INTERVAL: Final = timedelta(seconds=1)
+
+
+def build_functions(settings: Settings) -> WorkerFunctions:
+    """Return the functions, such as database writes, that the queue worker runs on behalf of handlers."""
+    functions = WorkerFunctions()
+    client_functions.register(functions)
+    policy = EgressPolicy.from_settings(
+        settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
+    )
+    knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
+    FeedLoader(settings.state_dir / "feed-downloads", policy, settings.outbound_ca_file).register(functions)
+    return functions
+
+
+async def register_application(settings: Settings) -> Program:
+    """Load the application's handler modules (`work_apps`) and register their kinds of work item.
+
+    From then on, the API accepts items of these kinds.
+
+    Raises:
+        Invalid: The modules cannot be loaded, or a name belongs to another application (`kind.application`).
+    """
+    modules, loader = settings.work_apps.replace(",", " ").split(), uuid4().hex
+    program = await load_application(
+        modules,
+        settings.work_app_dir,
+        settings.work_python,
+        settings.work_process_limits,
+        settings.work_app_name,
+    )
+    async with (
+        await connect_database(settings, "runlane-work") as pool,
+        pool.acquire() as conn,
+        conn.transaction(),
+    ):
+        await applications.register_kinds(
+            conn, program.kinds, loader, program.modules, directory=program.directory
+        )
+        await applications.mark_stopped(conn, loader)
+    return program
+
+
+async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
+    """Process work items until `stop` is set, then give running handlers time to finish.
+
+    Raises:
+        Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.
+    """
+    queues = settings.work_queues.replace(",", " ").split()
+    reserved = 0 if queues and ClaimLane.EXTRACTION not in queues else settings.work_extraction_slots
+    slots = WorkerSlots.with_defaults(settings.work_slots, reserved)
+    versions = _load_versions(settings, stop)
+    application = await unless_stopped(anext(versions), stop)
+    while not stop.is_set():
+        async with _serve(settings, application, slots, queues, stop):
+            application = await anext(versions, None)
+
+
+async def _load_versions(settings: Settings, stop: asyncio.Event) -> AsyncIterator[Program | None]:
+    """Yield the application, and with `work_reload` each edited version that loads, until `stop` is set."""
+    if not (settings.work_reload and settings.work_apps):
+        yield await register_application(settings) if settings.work_apps else None
+        await stop.wait()
+        return
+    read_times = partial(read_modification_times, settings.work_app_dir)
+    times = await asyncio.to_thread(read_times)
+    yield await register_application(settings)
+    while not stop.is_set():
+        previous, times = times, await asyncio.to_thread(read_times)
+        if times != previous:
+            try:
+                yield await register_application(settings)
+            except Invalid as error:
+                log.warning("work_reload_failed", reason=error.detail)
+        await pause(RELOAD_INTERVAL, stop)
+
+
+async def _keep_registered(
+    pool: Pool, executor: WorkExecutor, program: Program, queues: Sequence[str]
+) -> None:
+    while True:
+        await pause(applications.HEARTBEAT_INTERVAL, executor.kinds_changed)
+        executor.kinds_changed.clear()
+        await _register(pool, executor, program, queues)
+
+
+async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues: Sequence[str]) -> None:
+    async with pool.acquire() as conn, conn.transaction():
+        await applications.register_kinds(conn, program.kinds, executor.worker, program.modules, queues)
+        executor.add_queues(await find_queues(conn))
+        executor.adopt_limits(await load_kinds(conn, [kind.name for kind in program.kinds]))
+
+
+@contextmanager
+def _cancelling(tasks: Sequence[asyncio.Task[None]]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+@asynccontextmanager
+async def _serve(
+    settings: Settings,
+    application: Program | None,
+    slots: WorkerSlots,
+    queues: Sequence[str],
+    stop: asyncio.Event,
+) -> AsyncIterator[None]:
+    """Run items while the block is open, and then drain."""
+    programs = [built_in_program(), *filter(None, [application])]
+    if unused := set(queues).difference(kind.queue for program in programs for kind in program.kinds):
+        log.warning("work_queues_without_tasks", queues=sorted(unused))
+    pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
+    function_pool = await open_pool(
+        settings.database_system_url,
+        size=min(slots.total, settings.database_worker_pool_size),
+        name="runlane-work-functions",
+        min_size=0,
+    )
+    host = socket.gethostname()[:60]
+    incarnation = f"{host}.{uuid4().hex[:12]}"
+    lock_folder, lock = settings.state_dir / LOCK_FOLDER / host, ExitStack()
+    config = ExecutorConfig(
+        incarnation,
+        programs,
+        slots,
+        settings.work_limits,
+        functions=build_functions(settings),
+        function_pool=function_pool,
+        process_limits=settings.work_process_limits,
+        max_prefetch=settings.work_max_prefetch,
+        lock_fd=lock.enter_context(hold_lock(lock_folder, incarnation)),
+        queues=queues,
+    )
+    recover = partial(watch_for_dead_workers, pool, lock_folder)
+    try:
+        async with WorkExecutor.open(pool, config) as executor:
+            heartbeats = []
+            if application:  # Another application may have taken a name since this one was loaded.
+                await _register(pool, executor, application, queues)
+                renew = partial(_keep_registered, pool, executor, application, queues)
+                heartbeats.append(
+                    asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient))
+                )
+            log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
+            loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
+            loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
+            with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
+                with _cancelling(loops), monitor_database(pool):
+                    yield
+                await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
+        with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
+            async with asyncio.timeout(3), pool.acquire() as conn:
+                await applications.mark_stopped(conn, incarnation)
+        log.info("worker_stopped", worker="work")
+    finally:
+        lock.close()
+        await function_pool.close()
+        await pool.close()

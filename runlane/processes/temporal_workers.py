@@ -1,0 +1,263 @@
+"""Entry points of two Temporal workers.
+
+The core worker runs workflows and light activities. The result worker merges results, runs sweeps and sends
+events to integrations.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from datetime import timedelta
+from importlib.metadata import version
+from typing import TypeVar
+
+import asyncpg
+import structlog
+from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
+from temporalio.client import Client
+from temporalio.service import RPCError
+from temporalio.worker import PollerBehaviorAutoscaling, UnsandboxedWorkflowRunner, Worker
+
+from activities.deliveries import DeliveryActivities, SenderResources
+from activities.failures import DATA_CONVERTER
+from activities.ping import ping
+from activities.results import ResultActivities
+from activities.runs import RunActivities
+from activities.schedules import ScheduleActivities
+from activities.sweeps import SweepActivities, SweepBuckets
+from runlane.alerts.integrations.due_watcher import MAX_WAITING, DueWatcher
+from runlane.alerts.integrations.transports.registry import build_transports
+from runlane.clients import temporal
+from runlane.clients.egress_policy import EgressPolicy
+from runlane.clients.ssrf_guard import open_client
+from runlane.clients.storage import Storage
+from runlane.core import names
+from runlane.core.backoff import Backoff
+from runlane.core.crypto import Keyring
+from runlane.core.tasks import run_supervised, unless_stopped
+from runlane.db.connection import Pool, open_pool
+from runlane.db.errors import is_transient
+from runlane.maintenance.db_health import is_writable
+from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
+from runlane.settings import Settings
+from runlane.telemetry import health
+from workflows.registration import WORKFLOWS
+from workflows.schedule_reconciliation import reconcile_schedules
+from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
+
+log = structlog.get_logger(__name__)
+ConnectedT = TypeVar("ConnectedT")
+
+CORE_SLOTS = 32
+RESULT_SLOTS = 8
+SWEEP_SLOTS = 4
+DELIVERY_SLOTS = 300 + MAX_WAITING
+"""Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
+SCHEDULE_CHECK_INTERVAL_S = 30.0
+BUILD_ID = version("runlane")
+"""By default Temporal hashes every loaded module, which takes 0.3 s and copies 20 MiB of shared memory."""
+SHUTDOWN_GRACE = timedelta(seconds=10)
+MIN_RETRY_DELAY = timedelta(milliseconds=100)
+MAX_RETRY_DELAY = timedelta(seconds=2)
+
+RUNNER = UnsandboxedWorkflowRunner()
+"""The SDK's sandbox reloads the workflow's modules for each run and is entered for each payload, which
+doubles this worker's CPU time. Its purpose is to detect nondeterministic code, so the replay tests use it.
+"""
+
+
+async def connect_temporal(settings: Settings) -> Client:
+    """Connect to Temporal, retrying indefinitely."""
+    return await _retry_forever(
+        "temporal", lambda: temporal.connect(settings.temporal, data_converter=DATA_CONVERTER)
+    )
+
+
+async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
+    """Open a connection pool for the privileged `runlane_system` database role, retrying until it succeeds.
+
+    `planner` holds PostgreSQL query planner settings to apply to each connection. If it is given, the pool
+    connects to PostgreSQL directly, because a pooler such as PgBouncer would lose session settings.
+    """
+    url = settings.session_database_url if planner else settings.database_system_url
+    return await _retry_forever(
+        "postgresql",
+        lambda: open_pool(
+            url, size=settings.database_worker_pool_size, name=name, min_size=1, planner=planner
+        ),
+    )
+
+
+async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT]]) -> ConnectedT:
+    backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+    while True:
+        try:
+            return await connect()
+        except (OSError, RuntimeError, RPCError, asyncpg.PostgresError) as error:
+            pause_s = backoff.next().total_seconds()
+            log.warning(
+                "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)
+            )
+            await asyncio.sleep(pause_s)
+
+
+async def run_core(settings: Settings, stop: asyncio.Event) -> None:
+    """Run workflows and their activities until `stop` is set, then let running activities finish."""
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
+    activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
+    worker = Worker(
+        client,
+        task_queue=names.CORE_QUEUE,
+        workflows=WORKFLOWS,
+        activities=[*activities.all(), ScheduleActivities(pool).decide_firing, ping],
+        workflow_runner=RUNNER,
+        max_concurrent_activities=CORE_SLOTS,
+        workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
+    )
+    initialize_run_metrics()
+    await _serve(worker, pool, stop, "core")
+
+
+async def maintain_schedules(settings: Settings) -> None:
+    """Keep Temporal's schedules for sweeps and for scans up to date, forever.
+
+    This creates the sweep schedules, then periodically restores any schedule that is missing. It also
+    corrects scan schedules that differ from the database. This is a plain loop instead of a scheduled
+    workflow, because such a workflow could not restore its own schedule.
+    """
+    client = await connect_temporal(settings)
+    await _retry_forever("temporal", lambda: ensure_schedules(client))
+    log.info("sweeps_scheduled")
+
+    async def keep_checking() -> None:
+        while True:
+            await create_missing_schedules(client)
+            await reconcile_schedules(pool, client)
+            await asyncio.sleep(SCHEDULE_CHECK_INTERVAL_S)
+
+    async with await open_pool(
+        settings.database_system_url, size=1, name="runlane-schedules", min_size=0
+    ) as pool:
+        await run_supervised(
+            "schedules",
+            keep_checking,
+            is_transient=lambda error: isinstance(error, RPCError) or is_transient(error),
+        )
+
+
+async def run_results(settings: Settings, stop: asyncio.Event) -> None:
+    """Run the workers for scan results, sweeps and integration deliveries until `stop` is set.
+
+    Running activities are then given time to finish.
+    """
+    async with asyncio.TaskGroup() as group:
+        group.create_task(_run_merge(settings, stop))
+        group.create_task(_run_sweeps(settings, stop))
+        group.create_task(run_deliveries(settings, stop))
+
+
+async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-results"), stop)
+    worker = Worker(
+        client,
+        task_queue=names.RESULT_QUEUE,
+        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches, ping],
+        max_concurrent_activities=RESULT_SLOTS,
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
+    )
+    initialize_job_metrics()
+    await _serve(worker, pool, stop, "results")
+
+
+async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
+    """Run the Temporal worker for sweeps.
+
+    It has its own connection pool, so that a long cleanup cannot delay the storing of scan results.
+    """
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-sweeps"), stop)
+    config = settings.storage
+    buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
+    worker = Worker(
+        client,
+        task_queue=names.SWEEP_QUEUE,
+        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep, ping],
+        max_concurrent_activities=SWEEP_SLOTS,
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
+    )
+    await _serve(worker, pool, stop, "sweeps")
+
+
+async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
+    """Run the Temporal worker that sends events to integrations, until `stop` is set.
+
+    It has its own connection pool. Deliveries in progress are given time to finish.
+    """
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
+    policy = EgressPolicy.from_settings(
+        settings.outbound_allowed_networks, settings.platform_urls, settings.outbound_proxy_hosts
+    )
+    async with open_client(policy, settings.outbound_ca_file) as http:
+        outbound = SenderResources(
+            http,
+            build_transports(policy, settings.outbound_ca_file),
+            Keyring.from_passphrases(settings.secret_key_texts),
+            browser_url=settings.browser_url,
+        )
+        worker = Worker(
+            client,
+            task_queue=names.DELIVERY_QUEUE,
+            activities=[DeliveryActivities(pool, outbound, watcher=DueWatcher(pool, stop)).deliver, ping],
+            max_concurrent_activities=DELIVERY_SLOTS,
+            graceful_shutdown_timeout=SHUTDOWN_GRACE,
+            build_id=BUILD_ID,
+        )
+        await _serve(worker, pool, stop, "deliveries")
+
+
+def monitor_database(pool: Pool) -> AbstractContextManager[None]:
+    """Make this process's readiness check require that `pool` can write, until the `with` block ends."""
+
+    async def check() -> list[str]:
+        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
+            return []  # Busy. The watchdog closes connections that are dead.
+        async with pool.acquire() as conn:
+            return [] if await is_writable(conn) else ["postgresql.read_only"]
+
+    return health.register_check("postgresql", check)
+
+
+@contextmanager
+def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
+    """Include a Temporal worker in this process's readiness check, until the `with` block ends.
+
+    The check passes only while the worker keeps polling and can reach both PostgreSQL and Temporal.
+    """
+
+    async def check_temporal() -> list[str]:
+        timeout = timedelta(seconds=health.CHECK_TIMEOUT_S)
+        await worker.client.workflow_service.get_system_info(GetSystemInfoRequest(), timeout=timeout)
+        return []
+
+    with (
+        monitor_database(pool),
+        health.register_check("temporal", check_temporal),
+        health.expect_progress(names.polling_check(worker.task_queue), health.POLLING_TIMEOUT_S),
+    ):
+        yield
+
+
+async def _serve(worker: Worker, pool: Pool, stop: asyncio.Event, name: str) -> None:
+    log.info("worker_started", worker=name)
+    async with worker:
+        with monitor_worker(worker, pool):
+            await stop.wait()
+    await pool.close()
+    log.info("worker_stopped", worker=name)

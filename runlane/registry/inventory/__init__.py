@@ -1,1 +1,0 @@
-"""Assets, services, URLs and findings merged from scan results."""

@@ -1,0 +1,1 @@
+"""The scanner: tools, built-in probes and the scan worker that runs them."""

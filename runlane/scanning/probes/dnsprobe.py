@@ -1,0 +1,368 @@
+"""Subdomain discovery by zone transfer, falling back to a word list."""
+
+import asyncio
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from runlane.core.hosts import MalformedHost, is_under, normalize_name
+from runlane.scanning.probes.egress import NO_ROUTE_ERRNOS, Egress
+from runlane.scanning.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.resolver import (
+    MAX_TRANSFER_RECORDS,
+    DnsLookupError,
+    DnsTimeout,
+    Resolver,
+    ZoneTransfer,
+    is_below_any,
+    transfer_zone,
+)
+from runlane.scanning.probes.stream import serve_stream
+from runlane.scanning.probes.wildcards import Records, Wildcard, detect_wildcard, flatten
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.records import MAX_DNS_VALUES, MAX_KNOWN_NAMES, RECORD_TYPES
+
+_WORD_LIST: Final = """
+account accounts ad admin alpha analytics android api api1 api2 app apps assets atlas auth autodiscover
+autoconfig backend backup beta bi billing blog board bugs build calendar career careers cart cdn chat ci
+citrix client cloud cms code community confluence connect console corp cpanel crm customer dashboard data
+db demo dev developer developers devops dns docker docs download downloads edge email erp events exchange
+extranet feedback files forum ftp gateway git gitlab grafana graphql harbor health help helpdesk home hr
+id idp images imap img info internal intranet ios iot jenkins jira jobs kb kibana kubernetes lab labs ldap
+legacy lists live login logs m mail mail1 mail2 manage marketing media meet metrics mobile monitor
+monitoring mx mx1 mx2 mysql new news ns ns1 ns2 ns3 ns4 office old openvpn ops orders origin owa panel
+partner partners pay payments pop pop3 portal postgres preprod preview private prod production prometheus
+proxy qa queue rabbitmq rdp redis registry relay remote repo reports rest s3 sandbox search secure
+security sentry server sftp share shop sip smtp sonar sql ssh sso stage staging static stats status
+storage store stream support survey svn sync team test test1 test2 testing tools track training uat
+uploads v1 v2 vault video vpn vpn1 web web1 web2 webdisk webmail wiki wordpress ws www www1 www2 www3
+zabbix
+"""
+
+DEFAULT_WORDS: Final = tuple(_WORD_LIST.split())
+
+DEFAULT_CONCURRENCY: Final = 20
+MAX_WORDS: Final = 10_000
+MAX_NAMES: Final = 25_000
+"""The most names to look up for one zone. A zone with more gives an incomplete result."""
+
+WILDCARD_REPRESENTATIVES: Final = ("www", "wildcard")
+"""The first of these labels that a wildcard answers is reported, so that the wildcard's host is scanned."""
+
+_MAX_HIT_RATE: Final = 0.5
+"""If a larger share of the default words resolves, the zone is assumed to have an undetected wildcard."""
+
+_ADDRESS_KINDS: Final = frozenset({"ip", "cidr"})
+_MAX_SERVERS: Final = 64
+_SAMPLE_RECORDS: Final = 100
+"""The records that are read to learn whether a server allows zone transfers."""
+_DNS_PORT: Final = 53
+_MAX_NAME_LENGTH: Final = 253
+_QUERY_SHARE_OF_TIMEOUT: Final = 0.8
+_NAME_RECORD_TYPES: Final = ("CNAME", "MX", "NS")
+
+
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Find the subdomains of one domain, and check whether the previously known ones still resolve.
+
+    IP and CIDR targets give an empty result.
+
+    Raises:
+        DnsLookupError: The lookup of the domain itself failed.
+    """
+    if job.target.kind in _ADDRESS_KINDS:
+        return ProbeResult()
+    zone, words = _parse_zone(job), _parse_wordlist(job)
+    scan = _ZoneScan(zone, job, emit)
+    coverage: dict[str, object] = {}
+    if job.target.is_exact:
+        await scan.resolve_apex()
+    else:
+        coverage = {"zone": zone, "method": await scan.run(words)}
+    result = ProbeResult(complete=scan.is_complete, reachable=True, coverage=coverage)
+    if scan.is_complete and not scan.has_names:
+        result.reason = JobReason.UNRESOLVED
+        result.error = f"{zone} did not resolve. Check the spelling and the DNS server."
+    return result
+
+
+async def request_transfers(egress: Egress, resolver: Resolver, zone: str) -> dict[str, ZoneTransfer]:
+    """Request a DNS zone transfer from the configured DNS server and from each of the zone's name servers.
+
+    Returns the start of each server's answer. Servers that the job may not contact are omitted, and those
+    beyond the limit count as silent.
+
+    Raises:
+        DnsLookupError: The NS lookup failed.
+    """
+    transfers: dict[str, ZoneTransfer] = {}
+    servers = [] if resolver.server is None else [resolver.server]
+
+    async def resolve(host: str) -> None:
+        try:
+            servers.extend([(address, _DNS_PORT) for address in await egress.resolve(host)])
+        except DnsLookupError:
+            transfers[host] = ZoneTransfer(zone)
+        except EgressDenied:
+            pass
+
+    async def request(address: str, port: int) -> None:
+        try:
+            copy = await transfer_zone(await egress.connect(address, port), zone, _SAMPLE_RECORDS)
+        except EgressDenied:
+            return
+        except OSError as error:
+            if error.errno in NO_ROUTE_ERRNOS and ":" in address:
+                return  # The worker has no IPv6 connectivity.
+            copy = ZoneTransfer(zone, is_refused=isinstance(error, ConnectionError))
+        copy.server = address, port
+        transfers[f"{address} port {port}"] = copy
+
+    hosts = await resolver.records(zone, "NS") or ()
+    await asyncio.gather(*(resolve(host.removesuffix(".")) for host in hosts[:_MAX_SERVERS]))
+    await asyncio.gather(*(request(*server) for server in list(dict.fromkeys(servers))[:_MAX_SERVERS]))
+    if max(len(hosts), len(set(servers))) > _MAX_SERVERS:
+        transfers[f"the servers after the first {_MAX_SERVERS}, which were not asked"] = ZoneTransfer(zone)
+    return dict(sorted(transfers.items()))
+
+
+class _ZoneScan:
+    """The search for subdomains of one domain. Each name is reported at most once."""
+
+    def __init__(self, zone: str, job: ProbeJob, emit: Emit) -> None:
+        self.is_complete = True
+        self._omissions = job.omissions
+        self.has_names = False
+        self._zone = zone
+        self._known = {name for name in job.target.known_names if is_under(name, zone)}
+        self._resolver = Resolver(job.options.resolver)
+        self._egress = Egress(job.options)
+        self._slots = asyncio.Semaphore(job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, 100))
+        self._deadline = time.monotonic() + job.options.timeout_s * _QUERY_SHARE_OF_TIMEOUT
+        self._emit = emit
+        self._answers: dict[str, Records | None] = {}
+        self._reported: set[str] = set()
+        self._wildcards: dict[str, Wildcard] = {}
+
+    async def run(self, words: Sequence[str]) -> list[str]:
+        """Report the domain's subdomains, and return the discovery methods that were used."""
+        self._answers[self._zone] = await self._lookup(self._zone, RECORD_TYPES)
+        copy = await self._copy_zone()
+        if copy is not None:
+            await self._report_copy(copy)
+            if copy.is_complete:
+                return ["axfr"]
+        if len(self._known) >= MAX_KNOWN_NAMES:
+            self._omissions.add(
+                f"A scan resolves at most {MAX_KNOWN_NAMES} known names again. Scan again for the others."
+            )
+        # A known name that now matches the wildcard may still exist, so it is kept with its new records.
+        await self._scan_names([self._zone, *self._known])
+        await self._scan_names(await self._guess_names(words))
+        return ["wordlist"] if copy is None else ["axfr", "wordlist"]
+
+    async def resolve_apex(self) -> None:
+        """Report only the domain itself."""
+        await self._report(self._zone, await self._lookup(self._zone, RECORD_TYPES))
+
+    def _omit(self, note: str, *subjects: object) -> None:
+        """Record an omission after which the absence of a name proves nothing."""
+        self.is_complete = False
+        self._omissions.add(note, *subjects)
+
+    async def _copy_zone(self) -> ZoneTransfer | None:
+        """Read the zone from one server after another, until a copy is complete. Return the best copy."""
+        try:
+            transfers = await request_transfers(self._egress, self._resolver, self._zone)
+        except DnsLookupError as error:
+            self._omit(str(error))
+            return None
+        samples = [copy for copy in transfers.values() if copy.has_records]
+        if not samples:
+            return None
+        best = max(samples, key=_rank_copy)
+        deadline = (time.monotonic() + self._deadline) / 2  # The other half is for reporting and guessing.
+        for sample in samples:
+            if not best.is_complete and sample.server and (left_s := deadline - time.monotonic()) > 0:
+                with suppress(OSError):
+                    sock = await self._egress.connect(*sample.server)
+                    copy = await transfer_zone(sock, self._zone, MAX_TRANSFER_RECORDS, left_s)
+                    best = max(best, copy, key=_rank_copy)
+        if not best.is_complete:
+            self._omit(
+                f"The zone transfer broke off or reached a limit after {len(best.names)} names. "
+                "Scan again, or add the other names as targets."
+            )
+        if best.has_unreadable_records:
+            self._omit("The zone transfer has records that could not be read. Check the zone file.")
+        if best.unusable_names:
+            note = "Wildcards and invalid host names are not scanned. Add a valid name as a target."
+            self._omissions.add(note, *sorted(best.unusable_names))
+        return best
+
+    async def _report_copy(self, copy: ZoneTransfer) -> None:
+        """Report the host names that a DNS zone transfer returned.
+
+        The transfer has no reliable records for subdomains that are delegated to other DNS servers, so those
+        subdomains are looked up with ordinary queries. So are the names from earlier scans that are missing
+        from a complete transfer.
+        """
+        delegations = copy.delegations()
+        delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
+        for name, records in copy.names.items():
+            if name not in delegated:
+                await self._report(name, {kind: tuple(values) for kind, values in records.items()})
+        await self._scan_names(delegated)
+        if copy.is_complete:
+            for name, answer in (await self._resolve(self._known - self._reported)).items():
+                await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
+
+    async def _guess_names(self, words: Sequence[str]) -> list[str]:
+        """Try each word as a subdomain (`mail` gives `mail.example.com`), and return the names that exist.
+
+        With a wildcard record such as `*.example.com`, every guess resolves. Guesses that only match the
+        wildcard are therefore left out. One sample name is returned in their place, so that the host behind
+        the wildcard is still scanned.
+        """
+        await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
+        answers = await self._resolve(f"{word}.{self._zone}" for word in words)
+        hits = {
+            name: flatten(records)
+            for name, records in answers.items()
+            if records and not await self._is_wildcard(name, records)
+        }
+        if words == DEFAULT_WORDS and len(hits) > len(words) * _MAX_HIT_RATE:
+            self._omit(f"{len(hits)} of {len(words)} guessed names resolve, which indicates a wildcard.")
+            counts = Counter(hits.values())
+            unique = [name for name, values in hits.items() if counts[values] == 1]
+            return [f"www.{self._zone}", *(unique if len(unique) < len(hits) * _MAX_HIT_RATE else ())]
+        candidates = await self._resolve(f"{label}.{self._zone}" for label in WILDCARD_REPRESENTATIVES)
+        for name, records in candidates.items():
+            if records.keys() & {"A", "AAAA", "CNAME"} and await self._is_wildcard(name, records):
+                return [*hits, name]
+        return list(hits)
+
+    async def _is_wildcard(self, name: str, records: Records) -> bool:
+        return (await self._get_wildcard(name.partition(".")[2])).matches(records)
+
+    async def _get_wildcard(self, parent: str) -> Wildcard:
+        if parent not in self._wildcards:
+            self._wildcards[parent] = await detect_wildcard(parent, self._query)
+            if self._wildcards[parent].is_unbounded:
+                self._omit(f"The answers for *.{parent} vary too much to distinguish real names.")
+        return self._wildcards[parent]
+
+    async def _scan_names(self, names: Iterable[str]) -> None:
+        """Resolve and report these DNS names.
+
+        If a record, such as a CNAME, points to another name in the zone, that name is resolved and reported
+        too.
+        """
+        while answers := await self._resolve(sorted(set(names) - self._reported)):
+            for name, records in answers.items():
+                await self._report(name, records)
+            names = [
+                target
+                for records in answers.values()
+                for kind in _NAME_RECORD_TYPES
+                for value in records.get(kind, ())
+                if (target := _target_name(value)) is not None and is_under(target, self._zone)
+            ]
+
+    async def _resolve(self, names: Iterable[str]) -> dict[str, Records]:
+        """Return the records of each name whose lookup succeeds. Each name is queried only once."""
+        unique = dict.fromkeys(names)
+        pending = [name for name in unique if name not in self._answers]
+        if len(self._answers) + len(pending) > MAX_NAMES:
+            self._omit(f"Only the first {MAX_NAMES} names were queried. Add subdomains as targets.")
+            pending = pending[: MAX_NAMES - len(self._answers)]
+        self._answers |= zip(pending, await asyncio.gather(*map(self._query, pending)), strict=True)
+        return {name: records for name in unique if (records := self._answers.get(name)) is not None}
+
+    async def _query(self, name: str, kinds: Sequence[str] = RECORD_TYPES) -> Records | None:
+        """Return a name's DNS records, or None if the lookup fails or the job is about to time out."""
+        if len(name) > _MAX_NAME_LENGTH:
+            return {}
+        async with self._slots:
+            if time.monotonic() > self._deadline:
+                self._omit("The DNS server was too slow to look up all names before the job's timeout.")
+                return None
+            with self._omissions.isolate(name):
+                try:
+                    return await self._lookup(name, kinds)
+                except DnsLookupError as error:
+                    self._omit(str(error))
+            self.is_complete = False
+            return None
+
+    async def _lookup(self, name: str, kinds: Sequence[str]) -> Records:
+        """Look up a name's DNS records. The result is empty if the name does not exist or has no records."""
+        records: dict[str, tuple[str, ...]] = {}
+        for kind in kinds:
+            try:
+                values = await self._resolver.records(name, kind)
+            except DnsLookupError as error:
+                if records:
+                    self._omit(str(error))
+                    break
+                # A failure may concern only the target of an alias.
+                if not isinstance(error, DnsTimeout) and (
+                    alias := await self._resolver.records(name, "CNAME")
+                ):
+                    return {"CNAME": alias}
+                raise
+            if values:
+                records[kind] = values
+            if values is None or "CNAME" in records:
+                break  # A CNAME cannot coexist with other records.
+        return records
+
+    async def _report(self, name: str, records: Records) -> None:
+        self._reported.add(name)
+        if records:
+            self.has_names = True
+            stored = {kind: sorted(records[kind]) for kind in RECORD_TYPES if records.get(kind)}
+            if any(len(values) > MAX_DNS_VALUES for values in stored.values()):
+                note = f"Only {MAX_DNS_VALUES} records per type are stored. Add other addresses as targets."
+                self._omissions.add(note, name)
+            await self._emit({"name": name, "records": stored})
+        elif name in self._known:
+            await self._emit({"name": name, "absent": True})
+
+
+def _rank_copy(copy: ZoneTransfer) -> tuple[bool, int]:
+    return copy.is_complete, len(copy.names)
+
+
+def _target_name(value: str) -> str | None:
+    """Return the host name that a CNAME, MX or NS record points to, or None if it has no valid one."""
+    with suppress(MalformedHost):
+        return normalize_name(value.rsplit(maxsplit=1)[-1], underscores=True)
+    return None
+
+
+def _parse_zone(job: ProbeJob) -> str:
+    try:
+        return normalize_name(job.target.host, underscores=True)
+    except MalformedHost as error:
+        raise BadInput(f"Subdomain discovery needs a domain in the job's target.host. {error}") from error
+
+
+def _parse_wordlist(job: ProbeJob) -> Sequence[str]:
+    words = job.options.texts("wordlist")
+    if words is None:
+        return DEFAULT_WORDS
+    if len(words) > MAX_WORDS:
+        raise BadInput(f"Invalid option 'wordlist': Use at most {MAX_WORDS} words, not {len(words)}.")
+    try:
+        return [normalize_name(word, underscores=True) for word in words]
+    except MalformedHost as error:
+        raise BadInput(f"Invalid option 'wordlist': {error}") from error
+
+
+if __name__ == "__main__":
+    sys.exit(serve_stream(TOOLS["dnsprobe"], run_job))

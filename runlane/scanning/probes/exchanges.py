@@ -1,0 +1,125 @@
+"""Connections to a TCP service, and the runner of the requests and patterns in a check's `tcp` section."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from runlane.scanning.probes.egress import Egress
+from runlane.scanning.probes.tls import permissive_context
+from runlane.scanning.tools.checks.model import Check, Exchange, format_evidence, render, search
+
+REPLY_TIMEOUT_S: Final = 3.0
+SLOW_REPLY_TIMEOUT_S: Final = 12.0
+"""The timeout if the protocol is known. Such servers often look up the client's name before they respond."""
+MAX_REPLY_BYTES: Final = 65_536
+
+
+class UnexpectedReply(ConnectionError):
+    """The response shows neither that the service is vulnerable nor that it is protected."""
+
+
+class Rejected(ConnectionError):
+    """The service refuses the scanner's address, so it shows nothing about the weakness."""
+
+
+class Disconnected(Rejected):
+    """The service denied a request by disconnecting, as a proxy without a backend would too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Channel:
+    """An open connection to a service."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    egress: Egress
+    timeout_s: float
+
+    async def send(self, data: bytes) -> None:
+        if data:
+            await self.egress.pace()
+            if not self.writer.is_closing():
+                self.writer.write(data)
+
+    async def exchange(self, exchange: Exchange, variables: dict[str, bytes]) -> bool:
+        """Send a request and return whether the response is as expected (True) or a denial (False).
+
+        The named groups of an expected response are added to `variables`. Raises `OSError` in other cases.
+        """
+        await self.send(render(exchange.send, variables))
+        reply = b""
+        async with asyncio.timeout(self.timeout_s):
+            while True:
+                data = b""
+                with suppress(ConnectionResetError, BrokenPipeError):
+                    data = await self.reader.read(MAX_REPLY_BYTES)
+                reply += data
+                if (groups := search(exchange.expect, reply)) is not None:
+                    variables.update(groups)
+                    return True
+                if search(exchange.rejected, reply) is not None:
+                    raise Rejected("The service refuses the scanner's address.")
+                if search(exchange.denied, reply) is not None:
+                    if not reply:
+                        raise Disconnected("The service closed the connection without a response.")
+                    return False
+                if not data or len(reply) > MAX_REPLY_BYTES:
+                    raise UnexpectedReply("The service's response was not recognized.")
+
+
+@dataclass(frozen=True, slots=True)
+class TcpService:
+    egress: Egress
+    host: str
+    address: str
+    port: int
+    uses_tls: bool
+    timeout_s: float
+    """The time limit of each response."""
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Channel]:
+        sock = await self.egress.connect(self.address, self.port)
+        context, name = (permissive_context(), self.host) if self.uses_tls else (None, None)
+        async with asyncio.timeout(self.timeout_s):
+            reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=name)
+        try:
+            yield Channel(reader, writer, self.egress, self.timeout_s)
+        finally:
+            writer.transport.abort()
+
+
+async def run_exchanges(service: TcpService, check: Check) -> str | None:
+    """Return evidence, or None if the service denied access. Raises `OSError` if neither is the case."""
+    if check.plaintext_only and service.uses_tls:
+        return None
+    for value in check.values:
+        variables = {"value": render(value, {})}
+        has_answered = False
+        try:
+            async with service.connect() as channel:
+                for exchange in check.tcp:
+                    if exchange.when and exchange.when not in variables:
+                        continue
+                    if not await channel.exchange(exchange, variables):
+                        break
+                    has_answered = True
+                else:
+                    credentials = "default" if check.default_login else "no"
+                    return format_evidence(
+                        f"Confirmed by a request with {credentials} credentials", variables
+                    )
+        except Disconnected:
+            if not (has_answered or await _answers(service, check.control)):
+                raise
+    return None
+
+
+async def _answers(service: TcpService, control: Exchange | None) -> bool:
+    if control is not None:
+        with suppress(OSError):
+            async with service.connect() as channel:
+                return await channel.exchange(control, {})
+    return False

@@ -1,0 +1,346 @@
+"""The types for the jobs and results of the probes, and the parsing of jobs from JSON.
+
+The dataclasses are not frozen, because they are created for every job and frozen ones take three times as
+long to create.
+"""
+
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from typing import Final, TypeAlias
+
+from runlane.core.addresses import is_allowed, parse_address, parse_networks
+from runlane.core.json_values import JsonValue, clean_text, is_unstorable
+from runlane.scanning.tools.checks import Check, select_checks
+from runlane.scanning.tools.exclusions import DenyList, parse_denied, read_denied
+from runlane.scanning.tools.headers import MalformedHeaders, read_headers
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
+
+MAX_ERROR_LENGTH: Final = 2_000
+
+_MAX_LISTED_NOTES: Final = 6
+_MAX_LISTED_SUBJECTS: Final = 3
+
+
+class BadInput(ValueError):
+    """An error for a scan job whose input is invalid. The job fails without being retried."""
+
+
+class EgressDenied(BadInput):
+    """An error for a host, address or port that the scan job is not allowed to contact."""
+
+
+class ProbeOutcome(StrEnum):
+    """The outcome of a job, as reported by the probe that ran it."""
+
+    COMPLETED = "completed"  # includes empty results
+    FAILED = "failed"  # retryable
+    FATAL = "fatal"  # not retryable
+    SKIPPED = "skipped"  # the host or port is excluded or not allowed
+
+
+@dataclass(slots=True)
+class ProbeResult:
+    """The last message that a probe sends for a job, with the job's outcome."""
+
+    outcome: ProbeOutcome = ProbeOutcome.COMPLETED
+    error: str | None = None
+    complete: bool = True
+    """False if the records are partial."""
+    reachable: bool = False
+    """Whether the target responded. If not, missing records prove nothing."""
+    coverage: Mapping[str, object] = field(default_factory=dict)
+    """The scope that was scanned. Anything in it without a record is considered absent."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
+
+    def as_json(self) -> dict[str, object]:
+        """Return this result as JSON data, for the `done` field of the job's last output line."""
+        return {
+            "outcome": str(self.outcome),
+            "error": clean_text(self.error[:MAX_ERROR_LENGTH]) if self.error else None,
+            "complete": self.complete,
+            "reachable": self.reachable,
+            "coverage": dict(self.coverage),
+            **({"reason": self.reason.value} if self.reason else {}),
+            **({"rejected": dict(self.rejected)} if self.rejected else {}),
+        }
+
+
+@dataclass(slots=True)
+class Omissions:
+    """The parts of a job that a limit cut off or that failed. They appear in the run's summary.
+
+    An omission does not change `ProbeResult.complete` or `coverage`: the probe decides what is still proven.
+    """
+
+    _subjects: dict[str, dict[str, None]] = field(default_factory=dict)
+    """The subjects of each note, in the order added."""
+    has_failure: bool = False
+
+    def __bool__(self) -> bool:
+        return bool(self._subjects)
+
+    def add(self, note: str, *subjects: object) -> None:
+        """Record an omission. `note` says in full sentences what is missing and how to get it.
+
+        Equal notes are combined, and list their `subjects`, such as URLs or check IDs.
+        """
+        self._subjects.setdefault(note, {}).update(dict.fromkeys(map(str, subjects)))
+
+    @contextmanager
+    def isolate(self, subject: object) -> Iterator[None]:
+        """Record any exception of the block as a failure of `subject`, so that the job can continue."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  # Reported in the run's summary.
+            cause = unwrap_error(error)
+            note = f"Failed with {type(cause).__name__}: {str(cause)[:100].rstrip('.')}."
+            if note not in self._subjects:
+                traceback.print_exception(error)
+            self.has_failure = True
+            self.add(note, subject)
+
+    def annotate(self, result: ProbeResult) -> ProbeResult:
+        """Return a job's result with the omissions in its reason and note."""
+        if not self._subjects or result.outcome is not ProbeOutcome.COMPLETED:
+            return result
+        notes = [result.error] if result.error else []
+        for note, subjects in list(self._subjects.items())[:_MAX_LISTED_NOTES]:
+            listed = ", ".join(subject[:100] for subject in list(subjects)[:_MAX_LISTED_SUBJECTS])
+            others = len(subjects) - _MAX_LISTED_SUBJECTS
+            notes.append(f"{listed}{f' and {others} more' if others > 0 else ''}: {note}" if listed else note)
+        if (others := len(self._subjects) - _MAX_LISTED_NOTES) > 0:
+            notes.append(f"There are {others} more omissions.")
+        reason = JobReason.INCOMPLETE if result.reason in (None, JobReason.WITHHELD) else result.reason
+        return replace(
+            result, reason=JobReason.PARTLY_FAILED if self.has_failure else reason, error=" ".join(notes)
+        )
+
+
+def unwrap_error(error: Exception) -> Exception:
+    """Return the first error of a task group's `ExceptionGroup`, or any other error itself."""
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
+@dataclass(slots=True)
+class ProbeTarget:
+    """The host or service to scan. Optional fields are set if earlier steps of the run found them."""
+
+    host: str
+    """A domain name or IP address, used for DNS, SNI and the Host header."""
+    kind: str
+    address: str | None = None
+    """The address to connect to. Resolved from `host` if None."""
+    port: int | None = None
+    ports: str | None = None
+    """For a port scan that is split into several jobs, this job's part of the port list."""
+    url: str | None = None
+    tls: bool | None = None
+    service: str | None = None
+    """The application protocol inside any TLS layer, such as `http` or `redis`."""
+    products: tuple[str, ...] = ()
+    """The normalized names of the software that the service is known to run."""
+    known_names: tuple[str, ...] = ()
+    """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
+    is_exact: bool = False
+    """For subdomain jobs, whether to resolve only `host`."""
+    domain: str | None = None
+    """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
+    was_web: bool = False
+    """Whether the service has answered HTTP before."""
+    known_findings: tuple[str, ...] = ()
+    """The service's unresolved `webcheck` findings as `CHECK URL`, which are to be checked again."""
+
+
+@dataclass(slots=True)
+class ProbeOptions:
+    """A scan job's options.
+
+    Options that all scanners share, such as the timeout, are fields. Options of a particular scanner are in
+    `values`; the methods that read them raise `BadInput` for an invalid value.
+    """
+
+    timeout_s: float
+    allow: tuple[str, ...] = ()
+    """CIDRs that may be contacted in addition to public addresses."""
+    resolver: tuple[str, int] | None = None
+    """The DNS server's address and port, or None for the system resolver."""
+    values: Mapping[str, JsonValue] = field(default_factory=dict)
+    deny: tuple[str, ...] = ()
+    """Excluded names, networks and ports. They take precedence over `allow`."""
+    rate_per_s: int | None = None
+    """The limit on connections and requests per second, if one applies."""
+    is_bound: bool = False
+    """Whether the worker is bound to an internal network and may contact only `allow`."""
+
+    @property
+    def denied(self) -> DenyList:
+        return parse_denied(self.deny)
+
+    @property
+    def is_intrusive(self) -> bool:
+        """Whether the probe may send what is not known to be harmless."""
+        return self.values.get("intrusive") is True
+
+    def integer(self, name: str, default: int, low: int, high: int) -> int:
+        value = self.values.get(name)
+        if value is None:
+            return default
+        if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+            raise BadInput(f"Invalid option '{name}': Use an integer from {low} to {high}.")
+        return value
+
+    def text(self, name: str) -> str | None:
+        value = self.values.get(name)
+        if value is None:
+            return None
+        return value if value == "" else _expect_text(value, f"Option '{name}'")
+
+    def texts(self, name: str) -> tuple[str, ...] | None:
+        value = self.values.get(name)
+        if value is None:
+            return None
+        if not isinstance(value, list):
+            raise BadInput(f"Invalid option '{name}': Use a list of strings.")
+        return tuple(_expect_text(item, f"Each item of option '{name}'") for item in value)
+
+    def checks(self, tool: str) -> list[Check]:
+        try:
+            return select_checks(tool, self.values)
+        except ValueError as error:
+            raise BadInput(f"Invalid checks: {error}.") from error
+
+    def path_exclusions(self) -> PathExclusions:
+        try:
+            globs = read_excluded_paths(self.values.get("exclude_paths"))
+        except ValueError as error:
+            raise BadInput(f"Invalid option 'exclude_paths': {error}.") from error
+        return PathExclusions(globs, allows_unsafe=self.values.get("unsafe_links") is True)
+
+    def headers(self) -> dict[str, str]:
+        """Return the custom HTTP headers to send to the service that the job scans."""
+        try:
+            return read_headers(self.values.get("headers"))
+        except MalformedHeaders as error:
+            raise BadInput(f"Invalid option 'headers': {error}.") from error
+
+
+@dataclass(slots=True)
+class ProbeJob:
+    id: str
+    target: ProbeTarget
+    options: ProbeOptions
+    omissions: Omissions = field(default_factory=Omissions)
+
+
+Emit: TypeAlias = Callable[[Mapping[str, object]], Awaitable[None]]
+"""Reports one record, waiting if the reader is slow."""
+
+RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
+"""Runs one job. `BadInput` is a permanent failure; any other exception is retryable."""
+
+
+def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: float) -> ProbeJob:
+    """Parse one line of a probe's input, a JSON object that describes one job.
+
+    Raises:
+        BadInput: A field is missing or invalid.
+        EgressDenied: The policy forbids the DNS server in the `resolver` option.
+    """
+    target, options = line.get("target"), line.get("options", {})
+    if not isinstance(target, dict) or not isinstance(options, dict):
+        raise BadInput("The job's `target` and `options` fields must be JSON objects.")
+    parsed = _parse_options(options, target.get("deny"), default_timeout_s)
+    job = ProbeJob(job_id, _parse_target(target), parsed)
+    parsed.rate_per_s = _parse_rate(target)
+    return job
+
+
+def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:
+    rate = target.get("rate_per_s")
+    if rate is not None and (isinstance(rate, bool) or not isinstance(rate, int) or rate < 1):
+        raise BadInput(f"target.rate_per_s must be a positive integer, not {rate!r:.100}.")
+    return rate
+
+
+def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
+    port, tls = raw.get("port"), raw.get("tls")
+    address, url = raw.get("address"), raw.get("url")
+    if port is not None and (isinstance(port, bool) or not isinstance(port, int) or not 1 <= port <= 65_535):
+        raise BadInput(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
+    if tls is not None and not isinstance(tls, bool):
+        raise BadInput(f"target.tls must be true, false or null, not {tls!r:.100}.")
+    return ProbeTarget(
+        host=_expect_text(raw.get("host"), "target.host"),
+        kind=_expect_text(raw.get("kind", "host"), "target.kind"),
+        address=None if address is None else _expect_text(address, "target.address"),
+        port=port,
+        ports=None if raw.get("ports") is None else _expect_text(raw["ports"], "target.ports"),
+        url=None if url is None else _expect_text(url, "target.url"),
+        tls=tls,
+        service=None if raw.get("service") is None else _expect_text(raw["service"], "target.service"),
+        products=_expect_texts(raw.get("products", []), "target.products"),
+        known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
+        is_exact=raw.get("is_exact") is True,
+        domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
+        was_web=raw.get("was_web") is True,
+        known_findings=_expect_texts(raw.get("known_findings", []), "target.known_findings"),
+    )
+
+
+def _parse_options(
+    raw: Mapping[str, JsonValue], target_deny: JsonValue, default_timeout_s: float
+) -> ProbeOptions:
+    timeout_s = raw.get("timeout_s", default_timeout_s)
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not 0 < timeout_s < 1e6:
+        raise BadInput("Invalid option 'timeout_s': Use a positive number below 1000000.")
+    options = ProbeOptions(float(timeout_s), values=raw, is_bound=raw.get("bound") is True)
+    allow = options.allow = options.texts("allow") or ()
+    try:
+        parse_networks(allow)
+    except ValueError as error:
+        raise BadInput(f"Invalid option 'allow': {error}") from error
+    try:
+        deny = options.deny = (*read_denied(raw.get("deny")), *read_denied(target_deny))
+    except ValueError as error:
+        raise BadInput(f"Invalid option 'deny': {error}") from error
+    resolver = options.resolver = _parse_resolver(options.text("resolver"))
+    # The definition's author chooses the resolver, so it is subject to the same rules as any target.
+    if resolver is not None and not (
+        is_allowed(resolver[0], allow, is_bound=options.is_bound)
+        and not parse_denied(deny).covers(resolver[0])
+    ):
+        raise EgressDenied(
+            f"Invalid option 'resolver': {resolver[0]} may not be contacted. "
+            "Use a DNS server that is in an allowed network and not excluded."
+        )
+    return options
+
+
+def _parse_resolver(text: str | None) -> tuple[str, int] | None:
+    if text is None:
+        return None
+    host, _, port = text.rpartition(":")
+    address = host.removeprefix("[").removesuffix("]")
+    if parse_address(address) is None or not port.isascii() or not port.isdigit() or int(port) > 65_535:
+        raise BadInput("Invalid option 'resolver': Use an IP address and a port, such as 192.0.2.53:53.")
+    return address, int(port)
+
+
+def _expect_texts(value: JsonValue, name: str) -> tuple[str, ...]:
+    if not isinstance(value, list):
+        raise BadInput(f"{name} must be a list of strings, not {value!r:.100}.")
+    return tuple(_expect_text(item, f"Each of {name}") for item in value) if value else ()
+
+
+def _expect_text(value: JsonValue, name: str) -> str:
+    if not isinstance(value, str) or not value or is_unstorable(value):
+        raise BadInput(f"{name} must be a non-empty string without NUL characters or invalid Unicode.")
+    return value

@@ -1,0 +1,154 @@
+"""The TCP checks that fixed requests and patterns cannot express.
+
+Each detector returns the results of its checks, or raises `OSError` if they are inconclusive.
+"""
+
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from runlane.scanning.probes.exchanges import TcpService, UnexpectedReply
+from runlane.scanning.probes.network_checks import CheckResults
+from runlane.scanning.probes.smb import find_guest_share
+from runlane.scanning.tools.checks.model import Exchange, format_evidence
+
+_MAX_RSYNC_MODULES: Final = 10
+_MAX_LDAP_CONTEXTS: Final = 20
+_WEAK_SSH_ALGORITHMS: Final = {
+    "ssh-weak-algorithms": rb"diffie-hellman-group(?:1|-exchange)-sha1|ssh-dss|\b\w{1,12}-cbc|arcfour\d*"
+    rb"|hmac-md5|hmac-sha1-96",
+    "ssh-sha1": rb"diffie-hellman-group14-sha1|ssh-rsa",
+}
+_MAX_TELNET_ROUNDS: Final = 10
+_TELNET_REFUSALS: Final = {b"\xfb": b"\xff\xfe", b"\xfd": b"\xff\xfc"}  # WILL: DON'T, and DO: WON'T
+_PROMPT: Final = Exchange(
+    send="{{refusals}}",
+    expect=r"^(.*[\x00-\x1f])?(\S+@\S+[: ]\S*|[/~]\S* |\S*sh-[\d.]+)?(?P<shell>[#$]) (\x1b\[6n)?$"
+    r"|(?i)^.*(login|user ?name|password): ?$|^(?P<options>.*\xff[\xfb\xfd].)",
+)
+_LDAP_SEARCH: Final = Exchange(
+    send="{{request}}",
+    expect=r"^\x30.{1,5}\x02\x01\x01\x64(?P<entry>.*)\x30.{1,5}\x02\x01\x01\x65",
+    denied=r"^\x30.{1,5}\x02\x01\x01\x65.{1,5}\x0a\x01[^\x03\x33\x34]",  # not timed out, busy or unavailable
+)
+
+
+async def _check_ssh(service: TcpService) -> CheckResults:
+    """Read the server's algorithms and its RSA host key. Source: RFC 4253 and RFC 8731.
+
+    All checks share one connection, because OpenSSH penalizes clients that leave without logging in.
+    """
+    seen: dict[str, bytes] = {}
+    offer = r"(?m)^SSH-(1\.\d-|(?P<version>[\d.]+)-[^\n]*\n.{5}\x14.{16}(?P<lists>.*[a-z]\0{8}).{5})"
+    async with service.connect() as channel:
+        await channel.exchange(Exchange(offer, r"SSH-2.0-Runlane\r\n"), seen)
+        lists = seen.get("lists", b"")
+        results: CheckResults = {
+            "ssh-v1": None if seen.get("version") == b"2.0" else "The greeting is SSH-1."
+        }
+        for check_id, pattern in _WEAK_SSH_ALGORITHMS.items():
+            names = b", ".join(sorted(set(re.findall(pattern, lists)))).decode()
+            results[check_id] = f"Offered: {names}" if names else None
+        if b"rsa" not in lists:
+            results["ssh-weak-host-key"] = None
+        elif b"curve25519-sha256" in lists:
+            for _ in range(2):  # Replace the key exchange and host key lists, and echo the others.
+                lists = lists[4 + int.from_bytes(lists[:4]) :]
+            own = (b"curve25519-sha256,curve25519-sha256@libssh.org", b"rsa-sha2-512,rsa-sha2-256,ssh-rsa")
+            init = b"\x14" + bytes(16) + b"".join(map(_ssh_string, own)) + lists.rstrip(b"\0") + bytes(13)
+            seen["request"] = _ssh_packet(init) + _ssh_packet(b"\x1e" + _ssh_string(secrets.token_bytes(32)))
+            key = r"\x1f.{8}ssh-rsa\0\0\0(\x01.|\x03...)(?P<size>.{4})(?P<first>.)"
+            with suppress(OSError):
+                await channel.exchange(Exchange(key, "{{request}}"), seen)
+                bits = 8 * (int.from_bytes(seen["size"]) - 1) + seen["first"][0].bit_length()
+                results["ssh-weak-host-key"] = f"The RSA key has {bits} bits." if bits < 2_047 else None
+    return results
+
+
+def _ssh_string(data: bytes) -> bytes:
+    return len(data).to_bytes(4) + data
+
+
+def _ssh_packet(payload: bytes) -> bytes:
+    padding = 4 + -(len(payload) + 9) % 8
+    return _ssh_string(bytes([padding]) + payload + bytes(padding))
+
+
+async def _check_ldap(service: TcpService) -> CheckResults:
+    """Search each naming context for one entry. The root entry is public by design. Source: RFC 4511."""
+    async with service.connect() as channel:
+
+        async def search(base: bytes, attribute: bytes) -> bytes:
+            scope = b"\x0a\x01\x02" if base else b"\x0a\x01\x00"
+            limits = b"\x0a\x01\x00\x02\x01\x01\x02\x01\x05\x01\x01\x00"  # one entry, five seconds
+            query = (
+                _ber(4, base) + scope + limits + _ber(0x87, b"objectClass") + _ber(0x30, _ber(4, attribute))
+            )
+            seen = {"request": _ber(0x30, b"\x02\x01\x01" + _ber(0x63, query))}
+            return seen["entry"] if await channel.exchange(_LDAP_SEARCH, seen) else b""
+
+        root = await search(b"", b"namingContexts")
+        contexts = re.findall(rb"(?s)\x04.(\w{1,20}=[^\x00-\x1f]{1,120})", root)
+        for context in contexts[:_MAX_LDAP_CONTEXTS]:
+            if await search(context, b"1.1"):  # "1.1" requests no attributes.
+                summary = "A search without a login returned an entry under"
+                return {"ldap-anonymous": format_evidence(summary, {"evidence": context})}
+    if len(contexts) > _MAX_LDAP_CONTEXTS:
+        raise UnexpectedReply(f"Only {_MAX_LDAP_CONTEXTS} of {len(contexts)} naming contexts were tried.")
+    return {"ldap-anonymous": None}
+
+
+def _ber(tag: int, content: bytes) -> bytes:
+    return bytes([tag, *([0x81] if len(content) > 127 else []), len(content)]) + content
+
+
+async def _check_shell(service: TcpService) -> CheckResults:
+    """Wait for a shell or login prompt, refusing all Telnet options (RFC 854). Nothing is typed."""
+    refusals = b""
+    async with service.connect() as channel:
+        for _ in range(_MAX_TELNET_ROUNDS):
+            seen = {"refusals": refusals}
+            await channel.exchange(_PROMPT, seen)
+            if "options" not in seen:
+                return {
+                    "shell-no-auth": "A shell prompt appeared without a login." if "shell" in seen else None
+                }
+            requests = re.findall(rb"(?s)\xff([\xfb\xfd])(.)", seen["options"])
+            refusals = b"".join(_TELNET_REFUSALS[verb] + option for verb, option in requests)
+    raise UnexpectedReply("The Telnet negotiation did not end.")
+
+
+async def _check_smb(service: TcpService) -> CheckResults:
+    return {"smb-guest-share": await find_guest_share(service)}
+
+
+async def _check_rsync(service: TcpService) -> CheckResults:
+    """Name a listed rsync module that opens without a password. No file is listed or transferred."""
+
+    async def request(module: bytes, expect: str) -> dict[str, bytes] | None:
+        variables = {"module": module}
+        async with service.connect() as channel:
+            await channel.exchange(Exchange(r"^@RSYNCD: \d"), variables)
+            exchange = Exchange(expect, r"@RSYNCD: 30.0\n{{module}}\n", "AUTHREQD|@ERROR: (access|Unknown)")
+            return variables if await channel.exchange(exchange, variables) else None
+
+    listing = await request(b"", "(?P<modules>.*)@RSYNCD: EXIT")
+    lines = listing["modules"].splitlines() if listing else []
+    modules = [line.partition(b"\t")[0].strip() for line in lines if b"\t" in line]
+    for module in modules[:_MAX_RSYNC_MODULES]:
+        if await request(module, "@RSYNCD: OK"):
+            return {"rsync-no-auth": format_evidence("Opened without a password", {"evidence": module})}
+    if len(modules) > _MAX_RSYNC_MODULES:
+        raise UnexpectedReply(f"Only {_MAX_RSYNC_MODULES} of {len(modules)} modules were tried.")
+    return {"rsync-no-auth": None}
+
+
+DETECTORS: Final[Mapping[str, Callable[[TcpService], Awaitable[CheckResults]]]] = {
+    "ldap": _check_ldap,
+    "rsync": _check_rsync,
+    "shell": _check_shell,
+    "smb": _check_smb,
+    "ssh": _check_ssh,
+}

@@ -1,0 +1,340 @@
+"""The HTTP client of the probes.
+
+It contacts only hosts that the job may scan, limits size and time, and does not follow redirects.
+"""
+
+import asyncio
+import re
+import secrets
+import socket
+import ssl
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Final, Self, TypeAlias
+
+from runlane.core.hosts import format_endpoint
+from runlane.scanning.probes.egress import Egress, Scope, target_host
+from runlane.scanning.probes.http1 import MAX_HEAD_BYTES, ResponseReader
+from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, ProbeTarget
+from runlane.scanning.probes.resolver import DnsLookupError
+from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.tls import permissive_context, read_session
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_harmless
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.paths import select_start_urls
+from runlane.scanning.tools.urls import MalformedUrl, Url, parse_url
+
+MAX_BODY_BYTES: Final = 1024 * 1024
+"""Maximum size of a response body after decompression."""
+MAX_SCRIPT_BYTES: Final = 8 * 1024 * 1024
+
+REQUEST_TIMEOUT_S: Final = 15.0
+"""Time limit of one request, from sending it to reading the last byte."""
+
+RETRY_DELAY_S: Final = 1.0
+"""The pause before repeating a throttled request that has no Retry-After header."""
+
+TIME_BUDGET: Final = 0.85
+"""The fraction of a job's timeout after which it stops and reports what it has."""
+
+_MAX_RETRY_DELAY_S: Final = 5
+_MAX_FAILED_RETRIES: Final = 3
+_THROTTLED: Final = frozenset({429, 503})
+_HEADERS: Final = {
+    "User-Agent": "Mozilla/5.0 (compatible; Runlane)",
+    "Accept": "*/*",
+    "Accept-Encoding": "gzip, deflate",
+    "Connection": "keep-alive",
+}
+_NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
+_TLS_REFUSAL: Final = re.compile(r"ALERT|TLSV1_|UNSUPPORTED_PROTOCOL")
+"""OpenSSL reasons which show that the peer speaks TLS."""
+
+_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class NoHttpResponse(Exception):
+    """An error for an HTTP request that got no response, not even a status line."""
+
+    def __init__(self, url: Url, detail: str, reason: JobReason = JobReason.UNREACHABLE) -> None:
+        super().__init__(f"No response from {url}: {detail}")
+        self.inconclusive = Inconclusive(reason, str(self))
+
+
+class RequestDropped(NoHttpResponse):
+    """The service received the request, then closed the connection or stayed silent."""
+
+
+class ClosedWithoutResponse(RequestDropped):
+    """The service closed the connection cleanly without responding, as nginx does for `return 444`."""
+
+
+class OtherProtocol(NoHttpResponse):
+    """The service accepted the connection but does not speak the URL's protocol."""
+
+
+def candidate_urls(target: ProbeTarget) -> list[Url]:
+    """Return the URLs at which to look for a target's web service, in the order to try them.
+
+    If the target has a URL, only that URL is returned. Otherwise the result is `https://host:port/` followed
+    by `http://host:port/`. If `target.tls` is true or false, only the URL with the matching scheme is
+    returned.
+
+    Raises:
+        BadInput: The target has neither a port nor a valid URL.
+    """
+    if target.url is None and target.port is None:
+        raise BadInput("The web scanner needs a port or a URL, but the job's target has neither.")
+    host = target_host(target)
+    authority = f"[{host}]" if ":" in host else host
+    # Try HTTPS first, because many TLS servers respond to plain HTTP with an HTTP error page.
+    schemes = {True: ["https"], False: ["http"], None: ["https", "http"]}[target.tls]
+    texts = [target.url] if target.url else [f"{scheme}://{authority}:{target.port}/" for scheme in schemes]
+    try:
+        return [parse_url(text) for text in texts]
+    except MalformedUrl as error:
+        raise BadInput(f"The job's target.url is invalid. {error}") from error
+
+
+def web_result(
+    coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
+) -> ProbeResult:
+    """Build the result of a finished web scan job.
+
+    `coverage` describes what was scanned. Pass `problem` if something, such as a firewall, may have hidden
+    pages from the scan. The result is then marked as incomplete.
+    """
+    if problem is None:
+        return ProbeResult(reachable=reachable, coverage=coverage)
+    return ProbeResult(
+        error=problem.detail, reason=problem.reason, complete=False, reachable=reachable, coverage=coverage
+    )
+
+
+class WebClient:
+    """An HTTP client for one scan job, used with `async with`.
+
+    Entering the block resolves the target's host name, and raises `EgressDenied` if the job may not contact
+    the target. The job's custom headers are sent only to the target's own host and port.
+    """
+
+    def __init__(self, job: ProbeJob) -> None:
+        self.start = candidate_urls(job.target)[0]
+        self.start_urls = list(select_start_urls(job.options.texts("start_urls") or (), self.start))
+        """Further pages at which a crawl begins."""
+        self.exclusions = job.options.path_exclusions()
+        self.omissions = job.omissions
+        self._is_intrusive = job.options.is_intrusive
+        self._target = job.target
+        self._egress = Egress(job.options)
+        self._custom_headers = job.options.headers()
+        self._context = permissive_context()
+        self._loop = asyncio.get_running_loop()
+        self._deadline = self._loop.time() + job.options.timeout_s * TIME_BUDGET
+        self._idle: dict[str, list[_Connection]] = defaultdict(list)
+        self._retry_lock = asyncio.Lock()
+        self._failed_retries = 0
+        self._scope: Scope | None = None
+
+    async def __aenter__(self) -> Self:
+        self._check_path(self.start)
+        if address := await self._egress.resolve_target(self._target):
+            self._scope = Scope(self._egress, {target_host(self._target): address}, self._target.domain)
+            await self._scope.resolve(self.start.host, self.start.port)
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        for connections in self._idle.values():
+            for _, writer in connections:
+                writer.transport.abort()
+
+    async def get(
+        self,
+        url: Url,
+        max_body: int = MAX_BODY_BYTES,
+        headers: Mapping[str, str] = _NO_HEADERS,
+        *,
+        method: str = "GET",
+        body: str = "",
+        is_anonymous: bool = False,
+    ) -> WebResponse:
+        """Send a request and return as much of the response as arrives.
+
+        `is_anonymous` leaves out the job's custom headers, which may hold credentials. The header value
+        `{{address}}` stands for the server's IP address and port.
+
+        If the server responds that it is throttling requests, the request may be repeated once after a pause.
+        Requests with extra `headers`, such as login attempts, are never repeated.
+
+        Raises:
+            NoHttpResponse: The request failed, or the job has run out of time.
+            EgressDenied: The URL is excluded or out of scope.
+        """
+        self._check_path(url)
+        is_own_service = (url.host, url.port) == (self.start.host, self.start.port)
+        custom = self._custom_headers if is_own_service and not is_anonymous else {}
+        if "{{address}}" in headers.values() and self._scope is not None:
+            address = format_endpoint(await self._scope.resolve(url.host, url.port), url.port)
+            headers = {name: value.replace("{{address}}", address) for name, value in headers.items()}
+        request = _build_request(method, url, body.encode(), custom, headers)
+        response = await self._send(url, max_body, request)
+        if response.status not in _THROTTLED or headers:
+            return response
+        retry_after = response.headers.get("retry-after", "")
+        delay_s = int(retry_after) if re.fullmatch("[0-9]{1,9}", retry_after) else RETRY_DELAY_S
+        async with self._retry_lock:
+            max_delay_s = min(_MAX_RETRY_DELAY_S, self._deadline - self._loop.time())
+            if self._failed_retries < _MAX_FAILED_RETRIES and delay_s <= max_delay_s:
+                await asyncio.sleep(delay_s)
+                response = await self._send(url, max_body, request)
+                self._failed_retries = self._failed_retries + 1 if response.status in _THROTTLED else 0
+        return response
+
+    def may_follow(self, url: Url) -> bool:
+        """Return whether the scan may request a URL that a page refers to."""
+        return self._is_intrusive or is_harmless(url)
+
+    async def find_ban(self, response: WebResponse) -> Inconclusive | None:
+        """Check whether an error response, such as a 403, means that the site has banned the scanner.
+
+        To find out, other paths on the site are requested. Returns an `Inconclusive` with the reason
+        `BLOCKED` if those requests fail too, and None otherwise.
+        """
+        if not response.is_refusal or await self.serves_other_paths(response.url):
+            return None
+        detail = f"{response.url.origin} refuses all requests with HTTP {response.status}."
+        return Inconclusive(JobReason.BLOCKED, detail)
+
+    async def serves_other_paths(self, url: Url) -> bool:
+        """Return whether the site at `url` responds normally to a request for its root or a random path.
+
+        The result is not cached, because a firewall may ban the scanner at any point.
+        """
+        for path in (f"/{secrets.token_hex(12)}", "/"):
+            with suppress(NoHttpResponse, EgressDenied):
+                control = await self.get(replace(url, path=path, query=""))
+                if not control.is_refusal and control.inconclusive is None:
+                    return True
+        return False
+
+    def _check_path(self, url: Url) -> None:
+        if self.exclusions.covers(url):
+            raise EgressDenied(f"{url} is excluded from scanning.")
+        if url.port in LISTEN_ONLY_PORTS and url.port != self.start.port and not self._is_intrusive:
+            raise EgressDenied(f"Port {url.port} may belong to a device that a request would disturb.")
+
+    async def _send(self, url: Url, max_body: int, request: bytes) -> WebResponse:
+        if self._idle[url.origin] and self._loop.time() < self._deadline:
+            await self._egress.pace()
+        if self._loop.time() >= self._deadline:
+            self.omissions.add("The job ran out of time. Raise the rate limit, or run fewer checks or pages.")
+            raise NoHttpResponse(
+                url,
+                "The request was not sent, because the scan job reached its time limit.",
+                JobReason.INCOMPLETE,
+            )
+        if self._idle[url.origin]:
+            try:
+                return await self._exchange(self._idle[url.origin].pop(), url, request, max_body)
+            except NoHttpResponse as error:
+                # The server may have closed the idle connection, or sent more than its Content-Length.
+                if isinstance(error.__cause__, TimeoutError):
+                    raise
+        return await self._exchange(await self._connect(url), url, request, max_body)
+
+    async def _connect(self, url: Url) -> _Connection:
+        if self._scope is None:
+            raise NoHttpResponse(url, "The host has no IP address.", JobReason.UNRESOLVED)
+        try:
+            async with asyncio.timeout_at(self._deadline):
+                sock = await self._egress.connect(await self._scope.resolve(url.host, url.port), url.port)
+        except (OSError, DnsLookupError) as error:
+            raise NoHttpResponse(url, _describe(error)) from error
+        if url.scheme == "http":
+            return await asyncio.open_connection(sock=sock, limit=MAX_HEAD_BYTES)
+        try:
+            async with self._timeout(REQUEST_TIMEOUT_S / 2):
+                return await asyncio.open_connection(
+                    sock=sock, limit=MAX_HEAD_BYTES, ssl=self._context, server_hostname=url.host
+                )
+        except OSError as error:
+            if _is_tls_refusal(error) or self._target.tls:
+                raise NoHttpResponse(url, _describe(error), JobReason.TLS_REJECTED) from error
+            raise OtherProtocol(url, _describe(error)) from error
+
+    def _timeout(self, limit_s: float) -> asyncio.Timeout:
+        return asyncio.timeout_at(min(self._deadline, self._loop.time() + limit_s))
+
+    async def _exchange(
+        self, connection: _Connection, url: Url, request: bytes, max_body: int
+    ) -> WebResponse:
+        stream, writer = connection
+        reader = ResponseReader()
+        started = answered = self._loop.time()
+        is_reusable = False
+        failure = session = None
+        try:
+            if not writer.is_closing():
+                session = read_session(writer.get_extra_info("ssl_object")) if url.scheme == "https" else None
+                writer.write(request)
+                # A server that writes headers and body separately would wait 40 ms for a delayed ACK.
+                with suppress(AttributeError, OSError):
+                    writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            async with self._timeout(REQUEST_TIMEOUT_S):
+                await reader.read_head(stream)
+                answered = self._loop.time()
+                is_reusable = await reader.read_body(stream, max_body)
+        except (OSError, EOFError, ValueError) as error:
+            failure = error
+        finally:
+            if is_reusable:
+                self._idle[url.origin].append(connection)
+            else:
+                writer.transport.abort()
+        if reader.status is None:
+            if _is_tls_refusal(failure):  # TLS 1.3 rejects a client only after the handshake.
+                raise NoHttpResponse(url, _describe(failure), JobReason.TLS_REJECTED) from failure
+            if isinstance(failure, EOFError):
+                raise ClosedWithoutResponse(url, _describe(failure)) from failure
+            kind = OtherProtocol if isinstance(failure, ValueError) else RequestDropped
+            raise kind(url, _describe(failure)) from failure
+        response = WebResponse(
+            url=url,
+            status=reader.status,
+            headers=reader.headers,
+            cookies=tuple(reader.cookies),
+            body=reader.body.value(),
+            is_truncated=reader.body.is_truncated or failure is not None,
+            elapsed_ms=round((answered - started) * 1_000),
+            tls=session,
+            error=_describe(failure) if failure else None,
+        )
+        if reader.body.is_truncated and response.is_text:
+            self.omissions.add(f"Only the first {max_body} bytes were read. Review the rest by hand.", url)
+        return response
+
+
+def _build_request(method: str, url: Url, body: bytes, *added: Mapping[str, str]) -> bytes:
+    length = {"Content-Length": str(len(body))} if body or method != "GET" else {}
+    lines = {
+        name.lower(): f"{name}: {value}\r\n"
+        for headers in ({"Host": url.authority}, _HEADERS, *added, length)
+        for name, value in headers.items()
+    }
+    target = f"{url.path}?{url.query}" if url.query else url.path
+    return f"{method} {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode() + body
+
+
+def _is_tls_refusal(error: Exception | None) -> bool:
+    return isinstance(error, ssl.SSLError) and _TLS_REFUSAL.search(str(error)) is not None
+
+
+def _describe(error: Exception | None) -> str:
+    if isinstance(error, TimeoutError):
+        return "The request timed out."
+    if isinstance(error, ConnectionRefusedError):
+        return "The connection was refused."
+    return str(error) or "The connection was closed."

@@ -1,0 +1,161 @@
+"""Matching of HTTP responses against web checks. Each `find_*` function returns evidence, or None."""
+
+import re
+from typing import Final
+from urllib.parse import unquote
+
+from runlane.scanning.probes.responses import WebResponse, resolve_link
+from runlane.scanning.tools.checks.model import HttpRule, format_evidence, search
+from runlane.scanning.tools.urls import Url
+
+# These read the body, because servers often give an unknown file the content type of HTML.
+_JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
+_PAGE_START: Final = re.compile(
+    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?><\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
+    rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|p)\b"
+)
+_GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
+"""A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
+_ENV_STATEMENT: Final = re.compile(
+    r"""(?:export[ \t]+)?([A-Za-z_][\w.-]{0,100})[ \t]*=[ \t]*("(?>[^"\\]|\\[\s\S])*+"|'[^']*+'|`[^`]*+`)?"""
+    r"((?>\\\n|.)*+)|\S.*",
+    re.ASCII,
+)
+"""An assignment, whose value may span lines, or else the rest of a line."""
+_PUBLIC_PREFIXES: Final = ("VITE_", "NEXT_PUBLIC_", "NUXT_PUBLIC_", "REACT_APP_", "VUE_APP_", "EXPO_PUBLIC_")
+"""Bundlers copy these variables into the scripts that every visitor gets."""
+_PEM_BODY: Final = re.compile(r"-----\n[\w+/=\n]*+-----END")
+_LISTING_TITLE: Final = re.compile(
+    r"(?:(Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory) |\S+ - )?\[?(/.*?)\]?",
+    re.IGNORECASE,
+)
+"""The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express, IIS, Caddy and rclone."""
+_LISTING_DATA: Final = re.compile(
+    r'^(?:\{ "name":"([^"]*)", "type":"\w+", "mtime":"|<(?:file|directory) mtime="[^<>]*>([^<]*)<)',
+    re.MULTILINE,
+)
+"""An entry in the JSON and XML formats of nginx's autoindex."""
+_LISTING_SAMPLE: Final = 100
+"""The number of links from which a page is judged to be a listing."""
+_HEADERS: Final = ("content-security-policy", "x-content-type-options", "x-frame-options", "referrer-policy")
+_TLS_HEADER: Final = "strict-transport-security"
+
+
+def find_match(rule: HttpRule, response: WebResponse) -> str | None:
+    """Return evidence if a response meets all conditions of a check's `http` section."""
+    if response.status not in rule.status:
+        return None
+    if rule.detector:
+        return _DETECTORS[rule.detector](response)
+    is_json, is_page = _JSON_START.match(response.body), _PAGE_START.match(response.body)
+    if (rule.format == "json" and not is_json) or (rule.format == "file" and is_page):
+        return None
+    conditions = [(pattern, response.body) for pattern in rule.match]
+    if rule.match_headers:
+        conditions.append((rule.match_headers, _format_headers(response)))
+    groups: dict[str, bytes] = {}
+    for pattern, data in conditions:
+        if (found := search(pattern, data, rule.ignore)) is None:
+            return None
+        groups |= found
+    if search(rule.absent, response.body) is not None:
+        return None
+    return format_evidence(f"The {rule.method} request returned HTTP {response.status} and matched", groups)
+
+
+def shows_product(rule: HttpRule, response: WebResponse | None) -> bool:
+    """Return whether a response's headers, or the start of its body, mention the rule's product."""
+    if response is None or rule.product is None:
+        return False
+    return search(f"(?i){rule.product}", _format_headers(response) + response.body[:65_536]) is not None
+
+
+def _format_headers(response: WebResponse) -> bytes:
+    return "".join(f"{name}: {value}\n" for name, value in response.headers.items()).encode()
+
+
+def find_exposed_git(response: WebResponse) -> str | None:
+    """Return evidence if the response is a Git HEAD file, or else None. The content type is ignored."""
+    head = response.text.strip()
+    if response.status != 200 or not _GIT_HEAD.fullmatch(head):
+        return None
+    # A full hash looks like a secret, so it would be masked when the evidence is stored.
+    return head if head.startswith("ref:") else f"Detached HEAD at commit {head[:7]}"
+
+
+def find_exposed_env(response: WebResponse) -> str | None:
+    """If the response is a `.env` file, return its variables as `NAME=***` lines. Otherwise return None.
+
+    The response counts as a `.env` file if at least two thirds of its entries, ignoring comments, are
+    variable assignments, and not all of them are public by design.
+    """
+    if response.status != 200 or response.text.lstrip().startswith(("<", "{")):
+        return None
+    text = _PEM_BODY.sub("", "\n".join(response.text.splitlines()))
+    statements = [
+        match for match in _ENV_STATEMENT.finditer(text) if not match[0].startswith(("#", ";", "//"))
+    ]
+    assignments = [match for match in statements if match[1]]
+    # The last line of a base64 secret looks like a name without a value.
+    names = [match[1] for match in assignments if match[2] or match[3].strip("=\"' ")]
+    if all(name.startswith(_PUBLIC_PREFIXES) for name in names) or 3 * len(assignments) < 2 * len(statements):
+        return None
+    return "\n".join(f"{name}=***" for name in names)
+
+
+def find_listing(response: WebResponse) -> str | None:
+    """Detect a web server's directory listing. Return its title and entries as evidence, or else None.
+
+    A title such as "Index of /files" is not enough, because an article could have it too. The path in the
+    title must match the end of the requested path, and most links must lead to the directory's entries or
+    parents.
+    """
+    if response.status != 200 or not response.url.path.endswith("/"):
+        return None
+    if not response.is_html:
+        entries = ["".join(groups) for groups in _LISTING_DATA.findall(response.text)]
+        return f"Index of {response.url.path}: {', '.join(entries)}" if entries else None
+    page = response.page
+    match = _LISTING_TITLE.fullmatch(page.title or "")
+    if match is None or not unquote(response.url.path).endswith(unquote(match[2]).rstrip("/") + "/"):
+        return None
+    if not match[1] and not re.search("(?i)<(pre|table)", response.text):  # Any site can name its path.
+        return None
+    references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
+    del references[_LISTING_SAMPLE:]
+    entries = [reference for reference in references if _is_entry(response.url, reference)]
+    if 2 * len(entries) <= len(references):
+        return None
+    return f"{page.title}: {', '.join(entries)}"
+
+
+def find_missing_headers(response: WebResponse) -> str | None:
+    """Return the names of the security headers that an HTML page lacks, or None if it lacks none.
+
+    Also returns None if the response is not HTML or its status is not 200.
+    """
+    if response.status != 200 or not response.is_html:
+        return None
+    missing = [name for name in _HEADERS if not response.headers.get(name)]
+    if "frame-ancestors" in response.headers.get("content-security-policy", "").lower():
+        missing = [name for name in missing if name != "x-frame-options"]  # superseded by frame-ancestors
+    if response.url.scheme == "https" and not response.headers.get(_TLS_HEADER):
+        missing.append(_TLS_HEADER)
+    return f"missing: {', '.join(missing)}" if missing else None
+
+
+def _is_entry(directory: Url, reference: str) -> bool:
+    url = resolve_link(directory, reference)
+    if url is None or url.origin != directory.origin:
+        return False
+    entry = url.path.removeprefix(directory.path).rstrip("/")
+    is_inside = url.path.startswith(directory.path) and "/" not in entry
+    return is_inside or directory.path.startswith(url.path)
+
+
+_DETECTORS: Final = {
+    "env": find_exposed_env,
+    "git": find_exposed_git,
+    "listing": find_listing,
+    "headers": find_missing_headers,
+}

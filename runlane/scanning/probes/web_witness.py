@@ -1,0 +1,153 @@
+"""The witness of a web application: how it answers for its front page and for a page that cannot exist.
+
+A check that stops matching proves a fix only while the witness stays the same. A maintenance page, a
+challenge, a login page or another virtual host changes it, without being on any list.
+"""
+
+import hashlib
+import re
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, Self
+
+import orjson
+
+from runlane.core.hosts import is_under
+from runlane.scanning.probes.job import EgressDenied
+from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.web import NoHttpResponse, WebClient
+from runlane.scanning.probes.webprobe import follow_redirects
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.urls import Url
+
+_SAMPLE_BYTES: Final = 16_384
+_MAX_TITLE_LENGTH: Final = 80
+_OPENING_WORDS: Final = 8
+_WORD: Final = re.compile(r"\b[^\W\d_]+\b")
+"""Words with digits are left out, because they are versions, counters, times and request IDs."""
+_TAG: Final = re.compile(r"<[^<>]*>")
+_CREDENTIAL_HEADER: Final = re.compile(r"auth|cookie|key|session|token", re.IGNORECASE)
+_INTERSTITIAL: Final = re.compile(
+    r"(?i)<(?:title|h1)[^<>]*>(?:\s*maintenance\s*<|[^<>]*(?:captcha|are (?:a )?human|a robot|security check"
+    r"|(?:under|for|scheduled) maintenance|maintenance mode))"
+    r"|class=.?(?:g-recaptcha|h-captcha|cf-turnstile)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """The last response for a URL, after the redirects within its site."""
+
+    response: WebResponse
+    description: str
+    """The features that do not vary between requests, or with the URL."""
+
+    @classmethod
+    async def follow(cls, client: WebClient, first: WebResponse) -> Self:
+        last = (await follow_redirects(client, first, same_origin=True))[0][-1]
+        return cls(last, _describe(last, first.url))
+
+    @property
+    def is_login(self) -> bool:
+        return self.response.status in (401, 407) or any(
+            tag.name == "input" and tag.attributes.get("type", "").lower() == "password"
+            for tag in self.response.page.tags
+        )
+
+    @property
+    def is_dead_end(self) -> bool:
+        """Whether this is an HTML page with no link, script or frame of its own site, as a notice is."""
+        page = self.response
+        references = (
+            tag.attributes.get("href" if tag.name == "a" else "src")
+            for tag in page.page.tags
+            if tag.name in ("a", "script", "frame", "iframe")
+        )
+        urls = (page.links.resolve(page.url, each) for each in references if each)
+        is_page = 200 <= page.status < 300 and bool(page.page.tags)
+        return is_page and not any(url and url.origin == page.url.origin for url in urls)
+
+    @property
+    def is_interstitial(self) -> bool:
+        """Whether the page says that it is a challenge or a maintenance notice."""
+        return not self.is_login and _INTERSTITIAL.search(self.response.text[:_SAMPLE_BYTES]) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class Witness:
+    """An application's pages at one moment. A page is None if it could not be requested."""
+
+    front: Page | None
+    missing: Page | None
+
+    @classmethod
+    async def take(cls, client: WebClient, url: Url, front: WebResponse | None = None) -> Self:
+        """Request the directory `url`, unless its response `front` is given, and a random path in it."""
+        page = await Page.follow(client, front) if front else await request_page(client, url)
+        # The prefix makes `_WORD` skip the name in a page that repeats it.
+        random = replace(url, path=f"{url.path}0{secrets.token_hex(12)}")
+        return cls(page, await request_page(client, random))
+
+    def __str__(self) -> str:
+        front, missing = (page.description if page else "no response" for page in (self.front, self.missing))
+        if self.missing and self.missing.response.status in (404, 410):
+            missing = f"HTTP {self.missing.response.status}"  # Leaving debug mode changes the error page.
+        elif self.missing and any(tag.name == "script" for tag in self.missing.response.page.tags):
+            # A single-page application answers every path, as does a maintenance page with its title.
+            missing += " with scripts"
+        return f"{front} (missing pages: {missing})"
+
+    def has_page(self, page: Page) -> bool:
+        return any(own and own.description == page.description for own in (self.front, self.missing))
+
+    def find_obstacle(self, domain: str | None) -> Inconclusive | None:
+        """Return what keeps the scanner from the application's pages, if anything."""
+        if not (self.front and self.missing):
+            return None
+        url, target = self.front.response.url, self.missing.response.redirect
+        is_uniform = self.front.description == self.missing.description
+        if self.missing.is_login and (is_uniform or self.missing.response.status not in (404, 410)):
+            detail = f"{url.origin} asks for a login on any path. Pass credentials in the option 'headers'."
+            return Inconclusive(JobReason.LOGIN_REQUIRED, detail)
+        if not is_uniform:
+            return None
+        if self.front.is_interstitial or self.front.is_dead_end:
+            detail = f"{url.origin} answers every path with {self.front.description}."
+            return Inconclusive(JobReason.BLOCKED, detail)
+        # A site may move to HTTPS or to another of the target's names, which gets its own scan.
+        if target is None or target.host == url.host:
+            return None
+        if target.path != self.missing.response.url.path or not is_under(target.host, domain or url.host):
+            return Inconclusive(
+                JobReason.REDIRECTED, f"{url.origin} redirects every path to {target.origin}."
+            )
+        return None
+
+
+async def request_page(client: WebClient, url: Url, *, is_anonymous: bool = False) -> Page | None:
+    with suppress(NoHttpResponse, EgressDenied):
+        return await Page.follow(client, await client.get(url, is_anonymous=is_anonymous))
+    return None
+
+
+def has_credentials(headers: Mapping[str, str]) -> bool:
+    return any(map(_CREDENTIAL_HEADER.search, headers))
+
+
+def _describe(response: WebResponse, requested: Url) -> str:
+    if response.redirect:
+        return f"a redirect to {response.redirect.origin}"
+    summary = f"HTTP {response.status}"
+    if title := response.page.title:
+        for echo in (requested.path, response.url.path):
+            title = title.replace(echo, " ")
+        return f"{summary} '{' '.join(_WORD.findall(title))[:_MAX_TITLE_LENGTH]}'"
+    sample = response.body[:_SAMPLE_BYTES]
+    words = _WORD.findall(_TAG.sub(" ", sample.decode(errors="replace")))[:_OPENING_WORDS]
+    with suppress(ValueError):
+        document = orjson.loads(sample)
+        words = sorted(document) if isinstance(document, dict) else ["json"]
+    # The text is hashed, because it may be secret.
+    return f"{summary} with content {hashlib.sha256(' '.join(words).encode()).hexdigest()[:6]}"

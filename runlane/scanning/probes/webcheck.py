@@ -1,0 +1,567 @@
+"""Read-only vulnerability checks for a web service, chosen for a low false positive rate.
+
+The site's root is checked first, then the URLs of earlier findings, then the pages and directories
+that a crawl reveals. Default credentials are tried only with the option `default_logins`, because login
+attempts are intrusive.
+"""
+
+import base64
+import re
+import secrets
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.stream import serve_stream
+from runlane.scanning.probes.web import (
+    MAX_BODY_BYTES,
+    MAX_SCRIPT_BYTES,
+    ClosedWithoutResponse,
+    NoHttpResponse,
+    WebClient,
+    web_result,
+)
+from runlane.scanning.probes.web_detectors import find_match, shows_product
+from runlane.scanning.probes.web_witness import Page, Witness, has_credentials, request_page
+from runlane.scanning.probes.webcrawl import Crawler, Link
+from runlane.scanning.probes.webprobe import follow_redirects
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.checks.model import Check, HttpRule, search
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
+from runlane.scanning.tools.urls import MASK, Url, parse_url
+
+DEFAULT_DIRECTORIES: Final = 50
+MAX_DIRECTORIES: Final = 500
+
+_MAX_DIRECTORY_DEPTH: Final = 20
+_MAX_FAILURES: Final = 8
+"""Consecutive requests that are unanswered or rate limited before the job gives up."""
+_NO_RESPONSE: Final = 444
+"""The status that nginx logs for a request that it refuses by closing the connection."""
+_UNLINKED_DIRECTORIES: Final = ("/backup/", "/backups/", "/data/", "/files/", "/logs/", "/uploads/")
+_PLAIN_GET: Final = HttpRule()
+_BROWSER: Final = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"}
+_NEEDS_CREDENTIALS: Final = re.compile(rb"(?i)anonymous|auth|credential|login|permission|token")
+
+
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    async with WebClient(job) as client:
+        return await _Checker(client, job, emit).run()
+
+
+class _Checker:
+    def __init__(self, client: WebClient, job: ProbeJob, emit: Emit) -> None:
+        self._client = client
+        self._job = job
+        self._emit = emit
+        self._root = parse_url(client.start.origin)
+        self._is_reachable = False
+        self._problem: Inconclusive | None = None
+        self._failures = 0
+        self._unanswered: set[Url] = set()
+        checks = job.options.checks("webcheck")
+        # The few checks of every directory go first, in case a firewall bans the scanner after a while.
+        checks.sort(key=lambda check: check.http is None or check.http.scope != "directories")
+        self._rules = {check: check.http for check in checks if check.http}
+        self._page_rules = {check: rule for check, rule in self._rules.items() if rule.scope == "pages"}
+        self._results: dict[tuple[Check, Url], bool | None] = {}
+        """Whether each check matched at each URL, or None if it was inconclusive."""
+        self._covered: set[str] = set()
+        """The checks that were conclusive at the root or at an earlier finding."""
+        self._page_findings: set[tuple[Check, str]] = set()
+        self._crawled = set(client.start_urls)
+        self._deferred: list[str] = []
+        """Earlier findings in pages that may be actions. They are rechecked only if the crawl gets there."""
+        self._directories: set[str] = set()
+        self._products: dict[tuple[Check, str], None] = {}
+        """The top-level directories whose pages mention a check's product, in the order found."""
+        self._links: list[Url] | None = None
+        """The site's links, once a recheck has needed them."""
+        self._index: WebResponse | None = None
+        """The response for the directory that is being checked."""
+        self._front_page: WebResponse | None = None
+        """The page to which `_index` redirects."""
+        self._witnesses: dict[str, Witness] = {}
+        """Each application's witness before its checks, by directory."""
+        self._verified: set[str] = set()
+        """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
+
+    async def run(self) -> ProbeResult:
+        await self._check_application("/")
+        for start in self._client.start_urls:
+            parent, _, name = start.path.rpartition("/")
+            if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
+                await self._check_application(directory)
+        unsettled = await self._recheck_findings(self._job.target.known_findings)
+        if self._job.target.known_findings and (change := await self._find_change()):
+            self._covered.clear()
+            self._problem = change
+        if self._covered:
+            for check, rule in self._rules.items():
+                for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
+                    await self._run_check(check, path)
+            await self._check_subdirectories()
+            deferred, self._deferred = self._deferred, []
+            unsettled -= {each.partition(" ")[2] for each in deferred}
+            unsettled |= await self._recheck_findings(deferred)
+            self._note(await self._find_change())
+        for each in self._witnesses.values():
+            self._note(each.find_obstacle(self._job.target.domain))
+        witness = {directory: str(each) for directory, each in self._witnesses.items()}
+        if has_credentials(self._job.options.headers()):
+            witness["the scan's login"] = "sent"
+        coverage: dict[str, object] = {
+            "url": self._root.origin,
+            "checks": sorted(self._covered),
+            "verified": sorted(self._verified),
+            "witness": witness,
+        }
+        if unsettled:
+            coverage["inconclusive"] = sorted(unsettled)
+        problem = self._problem
+        if problem and self._is_reachable and problem.reason is JobReason.UNREACHABLE:
+            problem = replace(problem, reason=JobReason.INCOMPLETE)
+        # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
+        is_complete = bool(self._covered)
+        if len(self._job.target.known_findings) >= MAX_KNOWN_FINDINGS:
+            is_complete = False
+            self._job.omissions.add(
+                f"Only {MAX_KNOWN_FINDINGS} earlier findings were rechecked, so none can be resolved."
+            )
+        return replace(web_result(coverage, problem, reachable=self._is_reachable), complete=is_complete)
+
+    async def _check_application(self, directory: str) -> None:
+        """Run all applicable checks on the application whose front page is `directory`."""
+        page = self._index = await self._get(self._locate(directory, "/"))
+        if page is not None and (page.status, directory, self._root.scheme) == (404, "/", "https"):
+            page = self._index = await self._find_plain_root() or page
+        if page is not None:
+            chain, problem = await follow_redirects(self._client, page, same_origin=True)
+            self._note(problem)
+            await self._check_page(page)
+            if directory == "/" and await self._is_conclusive(page):
+                self._covered.update(check.id for check in self._page_rules)
+            page = chain[-1]
+        self._front_page = page
+        url = self._locate(directory, "/")
+        witness = self._witnesses[directory] = await Witness.take(self._client, url, page)
+        # An ordinary site is spared the requests for products that it does not mention. An error, an API or
+        # a page without a title could belong to any product.
+        is_ordinary = page is not None and page.status == 200 and bool(page.page.title)
+        # A site that wants a login for every path may count each request as a failed one, and lock up.
+        is_locked = (
+            page is not None
+            and page.status in (400, 401, 407)
+            and page.status == (witness.missing and witness.missing.response.status)
+        )
+        for check, rule in self._rules.items():
+            is_likely = self._root.port in check.ports or shows_product(rule, page) or rule.scope != "root"
+            if page is not None and page.status == 400:  # The server may only reject the host name.
+                is_likely = is_likely or "Host" in rule.headers or 400 in rule.status
+            is_spared = is_locked or (is_ordinary and rule.product)
+            if is_likely or not is_spared or self._job.options.values.get("only"):
+                await self._run_check(check, directory)
+
+    async def _find_plain_root(self) -> WebResponse | None:
+        """Switch to plain HTTP if the application is there. Traefik, for one, accepts TLS on every port."""
+        with suppress(NoHttpResponse):
+            page = await self._client.get(replace(self._root, scheme="http"))
+            if page.status < 400 and (page.redirect or page.url).origin == page.url.origin:
+                self._root = page.url
+                return page
+        return None
+
+    async def _recheck_findings(self, findings: Sequence[str]) -> set[str]:
+        """Repeat the check of each earlier finding, and return the URLs at which it was inconclusive."""
+        checks = {check.id: check for check in self._rules}
+        unsettled, uncovered = set(), set()
+        for check_id, _, text in (each.partition(" ") for each in findings):
+            if check_id not in checks or (url := self._root.join(text)) is None:
+                continue
+            is_settled, location = False, replace(self._root, path=url.path, query=url.query)
+            if checks[check_id] in self._page_rules and (current := await self._find_unmasked(location)):
+                location = current
+                self._crawled.add(current)
+            is_allowed = location in self._crawled or self._client.may_follow(location)
+            if checks[check_id] in self._page_rules and not is_allowed:
+                self._deferred.append(f"{check_id} {text}")
+                unsettled.add(text)
+                continue
+            with self._job.omissions.isolate(f"{check_id} at {url}"):
+                is_settled = await self._recheck(checks[check_id], location) and await self._confirm(
+                    checks[check_id], location, f"{check_id} {text}"
+                )
+            if is_settled:
+                self._covered.add(check_id)
+            elif text == url.origin:
+                uncovered.add(check_id)  # The URLs act as prefixes, so this one would keep all findings open.
+            else:
+                unsettled.add(text)
+        self._covered -= uncovered
+        return unsettled
+
+    async def _recheck(self, check: Check, url: Url) -> bool:
+        if check in self._page_rules:
+            page = await self._get(url, max_body=MAX_SCRIPT_BYTES)
+            if page is not None and MASK in str(url) and page.status not in (404, 410):
+                # Without its token, the URL can confirm the finding, but not refute it.
+                return bool(await self._report(check, page))
+            return page is not None and await self._report(check, page) is not None
+        for path in self._rules[check].paths:
+            directory = url.path.removesuffix(self._locate("/", path).path) + "/"
+            if self._locate(directory, path).path == url.path:
+                return await self._try_path(check, directory, path) is not None
+        return False
+
+    async def _find_unmasked(self, url: Url) -> Url | None:
+        """Return the site's current link to a stored URL whose token is masked, or None if there is none."""
+        if MASK not in str(url):
+            return None
+        if self._links is None:
+            links = self._links = []
+
+            async def collect(link: Link, response: WebResponse | None) -> None:
+                if response is not None:
+                    links.append(link.url)
+
+            await Crawler(self._client, self._job.options, collect).run()
+        path = "^{}$".format(".*".join(map(re.escape, url.path.split(MASK))))
+        return next((link for link in self._links if search(path, link.path.encode()) is not None), None)
+
+    async def _confirm(self, check: Check, url: Url, finding: str) -> bool:
+        """Return whether an earlier finding was seen again, or its URL now responds as a fixed one would."""
+        if self._results.get((check, url)) or check.default_login or MASK in str(url):
+            return True
+        rule, needs_login = self._rules[check], "CWE-306" in check.cwe
+        as_browser = replace(rule, headers={**_BROWSER, **rule.headers})
+        first = await self._get(url, as_browser, MAX_SCRIPT_BYTES, is_anonymous=needs_login)
+        if first is None:
+            return False
+        page = Page(first, "") if "Host" in rule.headers else await Page.follow(self._client, first)
+        if find_match(rule, first):
+            problem = "still matches for a browser, so the site may be blocking only the scanner"
+        elif self._shows_fix(check, page):
+            self._verified.add(finding)
+            return True
+        elif not await self._is_ordinary(check, url, page):
+            problem = f"returned {page.description}, which may be a challenge or a notice"
+        elif not needs_login and await self._has_lost_session(url, page):
+            problem = "refuses the scan's credentials, which may have expired"
+        else:
+            return True
+        self._problem = Inconclusive(JobReason.BLOCKED, f"{replace(url, query='')} {problem}.")
+        return False
+
+    def _shows_fix(self, check: Check, page: Page) -> bool:
+        """Return whether a response is the very remedy that the check asks for."""
+        rule, response = self._rules[check], page.response
+        if rule.detector == "listing":
+            missing = self._witnesses["/"].missing
+            return response.status == 403 and missing is not None and missing.response.status == 404
+        if "CWE-306" not in check.cwe:
+            return False
+        front = self._witnesses["/"].front
+        is_product = shows_product(rule, response) or shows_product(rule, front.response if front else None)
+        is_api = response.content_type == "application/json" and _NEEDS_CREDENTIALS.search(response.body)
+        if response.status == 403:
+            return is_product or bool(is_api)
+        return response.status == 401 or (page.is_login and is_product)
+
+    async def _is_ordinary(self, check: Check, url: Url, page: Page) -> bool:
+        """Return whether a response is one of the application's own, rather than a page put in its place."""
+        rule, response = self._rules[check], page.response
+        if "Host" in rule.headers or any(each.has_page(page) for each in self._witnesses.values()):
+            return True
+        if response.redirect or page.is_interstitial or find_match(rule, response):
+            return False
+        # These checks examine a page's content, so the page is expected to stay.
+        is_page = check in self._page_rules and not response.url.path.endswith(".js")
+        is_content = is_page or rule.detector == "listing" or shows_product(rule, response)
+        if response.status >= 400 or page.is_login:
+            return True
+        if is_content or not response.body.strip():
+            return response.status in (200, 204, 206)
+        if response.is_html:
+            return False
+        # Data is the URL's own only if a similar URL gets another response.
+        control = await request_page(self._client, _choose_control(url, url.path))
+        return control is not None and control.description != page.description
+
+    async def _has_lost_session(self, url: Url, page: Page) -> bool:
+        """Return whether a refusal may be due to the job's credentials, rather than to a denied path."""
+        if not has_credentials(self._job.options.headers()):
+            return False
+        if page.is_login or page.response.url != url:
+            return True
+        if page.response.status != 403:
+            return False
+        parent = replace(url, path=url.path.rstrip("/").rpartition("/")[0] + "/", query="")
+        for each in (parent, *(self._locate(directory, "/") for directory in self._witnesses)):
+            own, other = [await request_page(self._client, each, is_anonymous=flag) for flag in (False, True)]
+            if own and other and own.response.status == 200 and own.description != other.description:
+                return False
+        return True
+
+    async def _find_change(self) -> Inconclusive | None:
+        """Take the witnesses again, to notice a block or an outage that began during the job."""
+        for directory, before in self._witnesses.items():
+            url = self._locate(directory, "/")
+            after = await Witness.take(self._client, url) if self._failures < _MAX_FAILURES else None
+            if after is None or (before.missing and not after.missing):
+                return self._problem or Inconclusive(JobReason.INCOMPLETE, f"{url} stopped responding.")
+            if str(after) != str(before):
+                detail = f"{url} changed during the scan, from {before} to {after}."
+                return (after.missing and after.missing.response.inconclusive) or Inconclusive(
+                    JobReason.BLOCKED, detail
+                )
+        return None
+
+    async def _check_subdirectories(self) -> None:
+        limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
+        if limit == 0:
+            return
+        crawler = Crawler(self._client, self._job.options, self._visit)
+        await crawler.run()
+        self._note(crawler.problem)
+        paths = sorted(self._directories, key=lambda path: (path.count("/"), path))
+        if len(paths) > limit:
+            note = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
+            self._job.omissions.add(note)
+        for path in paths[:limit]:
+            for check, rule in self._rules.items():
+                if rule.scope == "directories":
+                    await self._run_check(check, path)
+        found = {check for (check, _), matched in self._results.items() if matched}
+        for check, path in self._products:
+            if check not in found and not check.default_login and path in paths[:limit]:
+                await self._run_check(check, path)
+
+    async def _visit(self, link: Link, response: WebResponse | None) -> None:
+        """Check a crawled page, and collect the directories and products that it reveals."""
+        if response is not None:
+            self._crawled.add(link.url)
+            await self._check_page(response)
+            if response.is_html and link.url.path.count("/") > 1:
+                top = f"/{link.url.path.split('/')[1]}/"
+                for check, rule in self._rules.items():
+                    if shows_product(rule, response):
+                        self._products[check, top] = None
+        urls = [link.url] if link.is_followed else []
+        if response is not None:
+            tags = response.page.tags
+            references = (tag.attributes.get("href" if tag.name == "link" else "src") for tag in tags)
+            linked = (response.links.resolve(link.url, each) for each in references if each)
+            urls += (url for url in dict.fromkeys(linked) if url and url.origin == self._root.origin)
+        for url in urls:
+            is_known = (url is link.url and link.is_trusted) or self._client.may_follow(url)
+            path = "/"
+            for depth, segment in enumerate(url.path.split("/")[1:-1]):
+                # No more than `MAX_DIRECTORIES` can be checked, so a full set is reported as an omission.
+                if segment in ("", ".git") or len(self._directories) >= 10 * MAX_DIRECTORIES:
+                    break
+                if depth == _MAX_DIRECTORY_DEPTH:
+                    note = f"Directories more than {depth} levels deep were not checked. Scan their URLs."
+                    self._job.omissions.add(note, path)
+                    break
+                path += f"{segment}/"
+                if path in self._directories:
+                    continue
+                if not (is_known or self._client.may_follow(self._locate(path, "/"))):
+                    break  # The directory may be an action, as in `/jobs/1/retry/now`.
+                self._directories.add(path)
+
+    async def _check_page(self, page: WebResponse) -> None:
+        for check, rule in self._page_rules.items():
+            with self._job.omissions.isolate(check.id):
+                evidence = find_match(rule, page)
+                # Text in a site's template is reported only for the first page.
+                if evidence and not (page.is_html and (check, evidence) in self._page_findings):
+                    self._page_findings.add((check, evidence))
+                    await self._report(check, page)
+
+    async def _run_check(self, check: Check, directory: str) -> None:
+        rule, results = self._rules[check], []
+        for path in rule.paths:
+            results.append(await self._try_path(check, directory, path))
+            # Each exposed file is a finding, but the paths of a product or a login are alternatives.
+            if results[-1] and (rule.product or check.default_login or path == "/"):
+                break
+        if directory == "/" and results and None not in results:
+            self._covered.add(check.id)
+
+    async def _try_path(self, check: Check, directory: str, path: str) -> bool | None:
+        """Run a check at one path, once per job. Return whether it matched, or None if inconclusive."""
+        url = self._locate(directory, path)
+        if (check, url) not in self._results:
+            attempt = self._try_logins(check, url) if check.default_login else self._try_url(check, url, path)
+            self._results[check, url] = None
+            with self._job.omissions.isolate(f"{check.id} at {url}"):
+                self._results[check, url] = await attempt
+        return self._results[check, url]
+
+    async def _try_url(self, check: Check, url: Url, path: str) -> bool | None:
+        rule = self._rules[check]
+        response = await self._get(url, rule)
+        if response is None:
+            return None
+        if path == "/" and rule.scope == "root" and rule.method == "GET":
+            if response is self._index and self._front_page:
+                page = self._front_page
+            else:
+                page = (await follow_redirects(self._client, response, same_origin=True))[0][-1]
+            response = response if page is response or page.redirect else replace(page, url=url)
+            url = page.url
+        if rule.detector == "headers" and response.error and not response.body:
+            return None  # The missing headers may have been cut off.
+        if find_match(rule, response):
+            # A product's front page is exempt, because a single-page application shows it on any path.
+            if (path != "/" or rule.scope == "directories") and response.status == 200:
+                # If a random path matches too, the server has a catch-all page. The request has no body,
+                # because a GraphQL or RPC server may answer a query on any path.
+                control = await self._get(_choose_control(url, path), replace(rule, body=""))
+                if control is not None and find_match(rule, control):
+                    return False
+            if "CWE-306" in check.cwe and self._job.options.headers():
+                # Authentication is not missing if the job's own credentials opened the page.
+                anonymous = await self._get(url, rule, is_anonymous=True)
+                if anonymous is None:
+                    return None
+                response = replace(anonymous, url=response.url)
+        return await self._report(check, response)
+
+    async def _try_logins(self, check: Check, url: Url) -> bool | None:
+        """Send each default password once, and only to the product that it belongs to."""
+        rule = self._rules[check]
+        challenge = await self._get(url)
+        if challenge is None or not await self._is_conclusive(challenge):
+            return None
+        is_basic = "{{value}}" not in rule.body
+        if is_basic and challenge.status not in (401, 403):
+            return False
+        if rule.product and not (shows_product(rule, challenge) or shows_product(rule, self._front_page)):
+            return False
+        for value in check.values:
+            token = base64.b64encode(value.encode()).decode()
+            headers = {**rule.headers, "Authorization": f"Basic {token}"} if is_basic else rule.headers
+            login = replace(rule, headers=headers, body=rule.body.replace("{{value}}", value))
+            response = await self._get(url, login, is_anonymous=True)
+            if response is None:
+                return None
+            user = f"User {value.partition(':')[0]}" if is_basic else "The default user"
+            summary = f"{user} logged in with a default password (HTTP {response.status})."
+            if (matched := await self._report(check, response, summary)) is not False:
+                return matched
+        return False
+
+    async def _report(self, check: Check, response: WebResponse, summary: str | None = None) -> bool | None:
+        """Emit a finding if the response matches. Return whether it did, or None if it is inconclusive."""
+        url = response.url
+        if evidence := find_match(self._rules[check], response):
+            if not self._results.get((check, url)):
+                self._results[check, url] = True
+                await self._emit(
+                    check.finding(summary or evidence, url=str(url), host=url.host, port=url.port)
+                )
+            return True
+        if response.redirect and "Host" in self._rules[check].headers:
+            response = self._index or response  # The redirect names the other host, so it cannot be followed.
+        is_unsupported = response.status in (405, 501) and self._rules[check].method != "GET"
+        # A refusal by an API or by the product itself is no ban, even if it applies to every path.
+        is_product = response.headers.get("server", "").partition("/")[0] == self._rules[check].product
+        is_api = is_product or response.content_type == "application/json"
+        is_denied = response.status == 403 and is_api and "CWE-306" in check.cwe
+        return (
+            False
+            if is_unsupported
+            or (is_denied and not response.inconclusive)
+            or await self._is_conclusive(response)
+            else None
+        )
+
+    def _locate(self, directory: str, path: str) -> Url:
+        return parse_url(self._root.origin + directory[1:] + path[1:])
+
+    async def _is_conclusive(self, response: WebResponse) -> bool:
+        """Return whether a response shows the real page, rather than a server error or a firewall block."""
+        problem = response.inconclusive
+        if problem is None and response.redirect is not None:
+            _, problem = await follow_redirects(self._client, response, same_origin=True)
+        problem = problem or await self._client.find_ban(response)
+        self._note(problem)
+        return problem is None
+
+    async def _get(
+        self,
+        url: Url,
+        rule: HttpRule = _PLAIN_GET,
+        max_body: int = MAX_BODY_BYTES,
+        *,
+        is_anonymous: bool = False,
+    ) -> WebResponse | None:
+        """Send a rule's request. Return None if the URL is excluded or the request failed.
+
+        If the server twice closes the connection without responding, but serves other paths, it is assumed
+        to block this URL on purpose, and an empty response is returned. Logins are never repeated.
+        """
+        is_plain = rule.method == "GET" and not (rule.headers or is_anonymous) and max_body == MAX_BODY_BYTES
+        if is_plain and self._index is not None and self._index.url == url:
+            return self._index
+        if self._failures >= _MAX_FAILURES:
+            if self._is_reachable:
+                note = f"The checks stopped after {_MAX_FAILURES} failed requests in a row. Scan again."
+                self._job.omissions.add(note)
+            return None
+        if is_plain and url in self._unanswered:
+            return None
+        send = partial(
+            self._client.get,
+            url,
+            max_body,
+            rule.headers,
+            method=rule.method,
+            body=rule.body,
+            is_anonymous=is_anonymous,
+        )
+        try:
+            try:
+                response = await send()
+            except ClosedWithoutResponse:
+                if is_anonymous or not await self._client.serves_other_paths(url):
+                    raise
+                response = WebResponse(
+                    url, _NO_RESPONSE, {}, (), b"", is_truncated=False, elapsed_ms=0, tls=None
+                )
+                with suppress(ClosedWithoutResponse):
+                    response = await send()
+        except EgressDenied:
+            return None
+        except NoHttpResponse as error:
+            self._failures += 1
+            self._unanswered.add(url)
+            self._note(error.inconclusive)
+            return None
+        self._is_reachable = True
+        self._failures = self._failures + 1 if response.status == 429 else 0
+        return response
+
+    def _note(self, problem: Inconclusive | None) -> None:
+        self._problem = self._problem or problem
+
+
+def _choose_control(url: Url, path: str) -> Url:
+    """Return a random URL beside a check's `path` and of the same form, so that it is routed alike."""
+    name = secrets.token_hex(12)
+    if path.partition("?")[0] == "/":
+        return replace(url, path=url.path + name + ("" if url.query else "/"), query="")
+    similar = re.sub(r"/(\.?)[^/]+?(\.\w+|/)?$", rf"/\g<1>{name}\2", url.path)
+    return replace(url, path=similar, query="")
+
+
+if __name__ == "__main__":
+    sys.exit(serve_stream(TOOLS["webcheck"], run_job))

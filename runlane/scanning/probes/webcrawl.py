@@ -1,0 +1,387 @@
+"""A breadth-first crawler for one website, starting from its root, `start_urls`, robots.txt and sitemap.xml.
+
+Every URL found is reported, but it is requested only if it is known to be harmless or the scan is intrusive.
+Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form counts as a
+link. Even an intrusive scan skips non-GET forms, excluded paths and links such as `/logout`.
+"""
+
+import asyncio
+import re
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+from runlane.core.hosts import is_under
+from runlane.scanning.probes.html import decode_entities
+from runlane.scanning.probes.http1 import BoundedBody
+from runlane.scanning.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOptions, ProbeResult
+from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.stream import serve_stream
+from runlane.scanning.probes.web import (
+    MAX_BODY_BYTES,
+    MAX_SCRIPT_BYTES,
+    NoHttpResponse,
+    WebClient,
+    web_result,
+)
+from runlane.scanning.probes.web_detectors import find_listing
+from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.harmless import has_harmless_query, is_document
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.records import MAX_LINKED_NAMES
+from runlane.scanning.tools.urls import Url
+
+DEFAULT_DEPTH: Final = 3
+"""The link distance from the root. A redirect, robots.txt entry or sitemap entry counts as one."""
+MAX_DEPTH: Final = 20
+
+DEFAULT_PAGES: Final = 200
+MAX_PAGES: Final = 5_000
+MAX_URLS: Final = 10_000
+"""The limit on reported URLs, including those not requested."""
+
+_CONCURRENCY: Final = 8
+_MAX_SITEMAPS: Final = 5
+_COSTLY_PAGE_S: Final = 0.1
+_LOCATION: Final = re.compile(
+    r"<(?:\w{1,20}:)?loc>(?:\s*<!\[CDATA\[([^<>]{1,4000})\]\]>\s*|([^<]{1,4000}))</", re.IGNORECASE
+)
+_SITEMAP: Final = re.compile(r"\.xml(\.gz)?$")
+_ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
+_HOST: Final = re.compile(r"(?://|\\/\\/)([a-z0-9_][a-z0-9_.-]{2,252})")
+_DEFAULT_PAGE: Final = re.compile(
+    r"Welcome to (nginx|OpenResty)|Apache2 \w+ Default Page|(Apache )?HTTP Server Test Page|Test Page for "
+    r"|IIS Windows|Apache Tomcat|Caddy works"
+)
+"""The titles of the pages that web servers show until a site is deployed at their root."""
+_ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
+"""The HTML attributes with which Rails, Phoenix and Yii mark links that change state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    url: Url
+    source: str
+    is_followed: bool = True
+    depth: int = 0
+    is_trusted: bool = False
+    """Whether the link's origin shows that it is harmless, whatever its name. A sitemap does, for example."""
+    is_entry: bool = False
+    """Whether this is a start URL or a redirect from one."""
+
+
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    has_application = False
+
+    async def report(link: Link, response: WebResponse | None) -> None:
+        nonlocal has_application
+        if response and response.status not in (403, 404):
+            has_application |= not _DEFAULT_PAGE.match(response.page.title or "")
+        await emit(
+            {
+                "url": str(link.url),
+                "status": response.status if response else None,
+                "content_type": response.headers.get("content-type") if response else None,
+                "depth": link.depth,
+                "source": link.source,
+                "names": find_names([response], job.target.domain, job.omissions) if response else [],
+            }
+        )
+
+    async with WebClient(job) as client:
+        crawler = Crawler(client, job.options, report)
+        await crawler.run()
+    coverage: dict[str, object] = {"scope": client.start.origin}
+    if crawler.hidden:
+        coverage["inconclusive"] = sorted(crawler.hidden)
+    result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
+    result.complete &= crawler.is_exhaustive
+    if result.reason is None and crawler.withheld:
+        note = f"Links that were not followed: {len(crawler.withheld)}, such as {min(crawler.withheld):.100}"
+        return replace(result, reason=JobReason.WITHHELD, error=note, complete=False)
+    is_empty = result.complete and not has_application
+    return replace(result, reason=JobReason.NO_APPLICATION) if is_empty else result
+
+
+class Crawler:
+    """A breadth-first crawler of one website.
+
+    It calls `on_url` once for each URL found, with the response, or with None if the URL was not requested or
+    did not respond.
+    """
+
+    def __init__(
+        self,
+        client: WebClient,
+        options: ProbeOptions,
+        on_url: Callable[[Link, WebResponse | None], Awaitable[None]],
+    ) -> None:
+        self.problem: Inconclusive | None = None
+        """The first reason why links may have been missed."""
+        self.is_exhaustive = True
+        """False if a limit or a failed page may have hidden links within the crawl's depth."""
+        self.is_reachable = False
+        self.hidden: set[str] = set()
+        """URLs that are excluded or need authorization. Pages below them may exist unseen."""
+        self.withheld: list[str] = []
+        """The path of each link that only an intrusive scan follows."""
+        self._client = client
+        self._start = client.start
+        self._pages_left = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
+        self._max_depth = options.integer("max_depth", DEFAULT_DEPTH, 1, MAX_DEPTH)
+        self._on_url = on_url
+        self._found = {self._start}
+        self._refusal: WebResponse | None = None
+
+    async def run(self) -> None:
+        others = [Link(url, "start", is_trusted=True, is_entry=True) for url in self._client.start_urls]
+        level = [Link(self._start, "start", is_trusted=True, is_entry=True), *self._take_new(others, 0)]
+        for depth in range(1, self._max_depth + 2):
+            current, level = level, []
+            for offset in range(0, len(current), _CONCURRENCY):
+                links = await self._visit(current[offset : offset + _CONCURRENCY])
+                if (depth, offset) == (1, 0):
+                    links = await self._read_indexes() + links
+                level += self._take_new(links, depth)
+        if level:
+            note = f"Pages more than {self._max_depth} links deep were not crawled. Raise max_depth."
+            self._client.omissions.add(note, *(link.url for link in level))
+        self.is_exhaustive &= not self._client.omissions.has_failure
+        if self.problem is None and self._refusal is not None:
+            self.problem = await self._client.find_ban(self._refusal)
+
+    def _note(self, reason: JobReason, detail: str) -> None:
+        self.problem = self.problem or Inconclusive(reason, detail)
+
+    def _omit(self, note: str, *subjects: object) -> None:
+        self.is_exhaustive = False
+        self._client.omissions.add(note, *subjects)
+
+    @asynccontextmanager
+    async def _reading(self, url: Url, response: WebResponse | None) -> AsyncIterator[None]:
+        """Confine the errors and the processor time of reading one response to this job and page."""
+        started = time.thread_time()
+        with self._client.omissions.isolate(url):
+            yield
+            if response and (response.page.is_truncated or response.links.is_exhausted):
+                self._omit(
+                    "The page is too large to read all of its links. Pass the others in start_urls.", url
+                )
+        # The jobs of a process share one thread, so the others get as much time as a costly page took.
+        spent_s = time.thread_time() - started
+        await asyncio.sleep(spent_s if spent_s > _COSTLY_PAGE_S else 0)
+
+    def _take_new(self, links: Sequence[Link], depth: int) -> Iterator[Link]:
+        """Yield the same-origin links that have not been seen yet, up to `MAX_URLS` in total."""
+        trusted = {link.url: link for link in links if link.is_trusted}
+        for link in links:
+            if link.url.origin != self._start.origin or link.url in self._found:
+                continue
+            if len(self._found) >= MAX_URLS:
+                self._omit(f"The crawl stopped at its limit of {MAX_URLS} URLs. Narrow it with start_urls.")
+                break
+            self._found.add(link.url)
+            yield replace(
+                trusted.get(link.url, link), source=link.source, is_followed=link.is_followed, depth=depth
+            )
+
+    async def _visit(self, links: Sequence[Link]) -> list[Link]:
+        """Request the links concurrently, pass each response to `on_url`, and return the pages' links."""
+        async with asyncio.TaskGroup() as group:
+            visits = [group.create_task(self._follow(link)) for link in links]
+        found: list[Link] = []
+        for link, visit in zip(links, visits, strict=True):
+            response = visit.result()
+            async with self._reading(link.url, response):
+                if self.is_reachable:
+                    with self._client.omissions.isolate(link.url):
+                        await self._on_url(link, response)
+                found += _mark_trusted(find_links(response), link, response) if response else ()
+        return found
+
+    async def _follow(self, link: Link) -> WebResponse | None:
+        if not link.is_followed:
+            return None
+        if self._client.exclusions.covers(link.url):
+            if replace(self._client.exclusions, allows_unsafe=True).covers(link.url):
+                self.hidden.add(str(link.url))
+            return None
+        if not (link.is_trusted or self._client.may_follow(link.url)):
+            self.withheld.append(link.url.path + ("?…" if link.url.query else ""))
+            return None
+        if self._pages_left <= 0:
+            self._omit("The crawl stopped at its page limit. Raise max_pages.")
+            return None
+        self._pages_left -= 1
+        response = await self._get(link.url, MAX_SCRIPT_BYTES if link.source == "script" else MAX_BODY_BYTES)
+        if response is not None and (response.is_refusal or response.status == 401):
+            self.hidden.add(str(link.url))
+            self._refusal = response if response.is_refusal else self._refusal
+        return response
+
+    async def _get(self, url: Url, max_body: int = MAX_BODY_BYTES) -> WebResponse | None:
+        response = None
+        with self._client.omissions.isolate(url), suppress(EgressDenied):
+            try:
+                response = await self._client.get(url, max_body)
+            except NoHttpResponse as error:
+                self._note(
+                    JobReason.INCOMPLETE if self.is_reachable else error.inconclusive.reason, str(error)
+                )
+        if response is None:
+            return None
+        if self.problem and not self.is_reachable:
+            self.problem = replace(self.problem, reason=JobReason.INCOMPLETE)
+        self.is_reachable = True
+        self.problem = self.problem or response.inconclusive
+        if response.is_truncated and response.is_html:
+            self.is_exhaustive = False
+        return response
+
+    async def _get_index(self, url: Url) -> WebResponse | None:
+        """Request a robots.txt or a sitemap. It is read as text whatever its content type."""
+        response = await self._get(url)
+        if response is not None and response.status == 200 and response.is_truncated:
+            self._omit("Only a part of the file was read. Pass its other pages in start_urls.", url)
+        return response
+
+    async def _read_indexes(self) -> list[Link]:
+        """Return the links listed in the site's robots.txt, followed by those in its sitemaps."""
+        robots = await self._get_index(replace(self._start, path="/robots.txt", query=""))
+        if not self.is_reachable:
+            return []
+        links, sitemaps = [], [replace(self._start, path="/sitemap.xml", query="")]
+        if robots is not None and robots.status == 200:
+            async with self._reading(robots.url, robots):
+                for kind, url in _read_robots(robots):
+                    if kind == "sitemap":
+                        sitemaps.append(url)
+                    else:
+                        links.append(Link(url, "robots"))
+        listed = await self._read_sitemaps(sitemaps)
+        return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
+
+    async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
+        found: list[Url] = []
+        seen: set[Url] = set()
+        for url in queue:  # Sitemap indexes and redirects extend the queue during iteration.
+            if url.origin != self._start.origin or url in seen:
+                continue
+            if not (self._client.may_follow(url) or (_SITEMAP.search(url.path) and has_harmless_query(url))):
+                self.withheld.append(url.path)
+                continue
+            if len(seen) >= _MAX_SITEMAPS:
+                self._omit(
+                    f"Only the first {_MAX_SITEMAPS} sitemaps were read. Pass other pages in start_urls."
+                )
+                break
+            seen.add(url)
+            response = await self._get_index(url)
+            if response is not None and response.redirect is not None:
+                queue.append(response.redirect)
+            elif response is not None and response.status == 200:
+                async with self._reading(url, response):
+                    text = self._unpack_sitemap(response)
+                    (queue if "sitemapindex" in text[:2_000] else found).extend(_read_sitemap(response, text))
+        return found
+
+    def _unpack_sitemap(self, response: WebResponse) -> str:
+        if not response.body.startswith(b"\x1f\x8b"):
+            return response.text
+        body, is_whole = BoundedBody(MAX_BODY_BYTES, "gzip"), False
+        with suppress(ValueError):
+            is_whole = body.feed(response.body)
+        if not is_whole:
+            self._omit(
+                "The sitemap is damaged or too large. Pass its other pages in start_urls.", response.url
+            )
+        return body.value().decode(errors="replace")
+
+
+def find_links(response: WebResponse) -> list[Link]:
+    """Return a page's links, scripts and forms in document order, followed by its redirect URL, if any."""
+    links = []
+    base = response.url
+    for tag in response.page.tags:
+        attributes = tag.attributes
+        reference, source, is_followed = tag.refresh_url, "link", True
+        match tag.name:
+            case "base":
+                base = response.links.resolve(response.url, attributes.get("href", "")) or base
+            case "a" | "area":
+                reference = attributes.get("href")
+                is_marked = any(attributes.get(name, "get").lower() != "get" for name in _ACTION_ATTRIBUTES)
+                is_followed = not is_marked and "confirm(" not in attributes.get("onclick", "")
+            case "iframe" | "frame":
+                reference = attributes.get("src")
+            case "script":
+                reference, source = attributes.get("src"), "script"
+            case "form":
+                reference, source = attributes.get("action", ""), "form"
+                is_followed = attributes.get("method", "get").strip().lower() == "get"
+        if reference is not None and (url := response.links.resolve(base, reference)):
+            links.append(Link(url, source, is_followed))
+    if response.redirect is not None:
+        links.append(Link(response.redirect, "link"))
+    return list(dict.fromkeys(links))
+
+
+def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Iterator[Link]:
+    """Mark the links that the page shows to be harmless.
+
+    These are the redirect that every visitor of a start page follows, a redirect that only adds a slash, the
+    subdirectories in a directory listing, and the HTML files next to a page that was served from a file.
+    """
+    is_listing = find_listing(page) is not None
+    is_static = is_listing or {"last-modified", "etag"} <= page.headers.keys()
+    for link in links:
+        url = link.url
+        if url == page.redirect:
+            is_trusted = parent.is_entry or url == replace(page.url, path=f"{page.url.path}/")
+            yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
+        else:
+            is_subdirectory = url.path.startswith(page.url.path) and url.path.endswith("/") and not url.query
+            yield replace(
+                link, is_trusted=(is_listing and is_subdirectory) or (is_static and is_document(url))
+            )
+
+
+def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: Omissions) -> list[str]:
+    """Return the subdomains of `domain` that appear in the headers or bodies of these HTTP responses.
+
+    The host of the first response is left out.
+    """
+    if domain is None:
+        return []
+    names = {
+        name.rstrip(".")
+        for response in responses
+        for text in (*response.headers.values(), response.body.decode("latin-1"))
+        for name in _HOST.findall(text.lower())
+    }
+    found = sorted(name for name in names - {responses[0].url.host} if is_under(name, domain))
+    if len(found) > MAX_LINKED_NAMES:
+        note = f"Only {MAX_LINKED_NAMES} of the host names in the page are stored. Add the others as targets."
+        omissions.add(note, responses[0].url)
+    return found[:MAX_LINKED_NAMES]
+
+
+def _read_robots(response: WebResponse) -> Iterator[tuple[str, Url]]:
+    """Yield the lower-case directive and the URL of each line of a robots.txt."""
+    for line in () if response.page.tags else response.text.splitlines():
+        match = _ROBOTS_LINE.match(line.strip())
+        if match and (url := response.links.resolve(response.url, match[2].partition("*")[0].rstrip("$"))):
+            yield match[1].lower(), url
+
+
+def _read_sitemap(response: WebResponse, text: str) -> Iterator[Url]:
+    for literal, escaped in _LOCATION.findall(text):
+        if url := response.links.resolve(response.url, literal or decode_entities(escaped)):
+            yield url
+
+
+if __name__ == "__main__":
+    sys.exit(serve_stream(TOOLS["webcrawl"], run_job))

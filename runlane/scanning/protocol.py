@@ -1,0 +1,276 @@
+"""Messages between scan workers and the API, and protocol version compatibility.
+
+Servers are upgraded before workers, so the API accepts its own protocol version and the previous one. It
+rejects workers with a newer version.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Annotated, Any, Final, TypeVar
+
+from pydantic import (
+    AliasPath,
+    Field,
+    StrictBool,
+    StrictFloat,
+    StrictInt,
+    TypeAdapter,
+    ValidationError,
+)
+
+from runlane.core.errors import Defect
+from runlane.core.validation import field_errors
+from runlane.scanning.tools.outcomes import JobReason, Outcome
+
+MAX_BULK_REQUESTS: Final = 16
+"""The most claims or result submissions in one bulk request."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchInput:
+    """The input of the Temporal activity that runs a batch of scan jobs.
+
+    It holds only ids. The scan worker fetches the jobs themselves from the API.
+    """
+
+    dispatch_id: str
+    run_id: str
+    step_id: str
+    tool_id: str
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class BatchResult:
+    """A scan worker's report of how a batch of jobs ended.
+
+    The outcomes of the individual jobs are read from the database, not from this report.
+    """
+
+    dispatch_id: str
+    outcome: str = "ended"
+    """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
+    staged: int = 0
+
+
+class ProtocolSkew(StrEnum):
+    """Whether a scan worker's protocol version is the same as the API's, older or newer."""
+
+    NONE = "none"
+    BEHIND = "behind"  # Supported, but must be upgraded before the next API upgrade.
+    TOO_OLD = "too old"
+    TOO_NEW = "too new"
+
+
+def compare_protocols(worker: int, api: int) -> ProtocolSkew:
+    match api - worker:
+        case 0:
+            return ProtocolSkew.NONE
+        case 1:
+            return ProtocolSkew.BEHIND
+        case behind if behind > 0:
+            return ProtocolSkew.TOO_OLD
+        case _:
+            return ProtocolSkew.TOO_NEW
+
+
+ResponseT = TypeVar("ResponseT")
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """A scan worker's request to register with the API.
+
+    `incarnation` is an id that is new each time the worker process starts.
+    """
+
+    name: str
+    toolsets: tuple[str, ...]
+    slots: Mapping[str, int]
+    """Concurrent batches per toolset."""
+    version: str
+    protocol: int
+    incarnation: str
+    tools: Mapping[str, str] = field(default_factory=dict)
+    """Versions of the installed external programs."""
+
+
+@dataclass(frozen=True, slots=True)
+class AssignedQueue:
+    """A Temporal task queue that a scan worker may poll.
+
+    `slots` is the number of batches from this queue that the worker may run at once.
+    """
+
+    toolset: str
+    task_queue: str
+    slots: StrictInt
+
+
+@dataclass(frozen=True, slots=True)
+class JoinResponse:
+    """The API's response to a scan worker's registration."""
+
+    worker_id: str
+    token: str | None = field(repr=False)
+    """Returned only once, at enrollment."""
+    heartbeat_s: StrictFloat
+    queues: tuple[AssignedQueue, ...]
+    temporal_address: Annotated[str, Field(validation_alias=AliasPath("temporal", "address"))]
+    temporal_namespace: Annotated[str, Field(validation_alias=AliasPath("temporal", "namespace"))]
+    inline_bytes: StrictInt
+    """Results up to this size are sent inline; larger ones are uploaded to the bucket."""
+    api_protocol: Annotated[StrictInt, Field(validation_alias="protocol")] = 0
+    """The API's protocol version, or 0 if it reports none."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatRequest:
+    """A scan worker's periodic report of its running jobs and free capacity."""
+
+    slots_free: int
+    """The number of additional batches that the worker can run."""
+    is_draining: bool
+    running: Sequence[tuple[str, int]]
+    """The ID and attempt of each running job."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobAttempt:
+    """One attempt of a job."""
+
+    job_id: str
+    attempt: StrictInt
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatResponse:
+    """The API's response to a scan worker's heartbeat."""
+
+    cancels: Annotated[tuple[JobAttempt, ...], Field(validation_alias="cancel")]
+    """Attempts that the worker no longer owns and must stop."""
+    must_rotate: Annotated[StrictBool, Field(validation_alias="rotate")] = False
+    """Whether the worker must request a new token."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimedJob:
+    """A job attempt that the API has assigned to this scan worker."""
+
+    job_id: str
+    attempt: StrictInt
+    target: Annotated[Mapping[str, object], Field(validation_alias="spec")]
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimedBatch:
+    """The jobs that the API assigned to a scan worker in response to one request."""
+
+    tool_id: str = ""
+    category: str = ""
+    run_id: str = ""
+    options: Mapping[str, object] = field(default_factory=dict)
+    """The same for every job of a batch."""
+    jobs: tuple[ClaimedJob, ...] = ()
+    """Empty, like all other fields, if the batch has no jobs left."""
+    connector: Mapping[str, object] | None = None
+    """The unvalidated manifest, if the tool is a connector."""
+    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Secret values by name. They are never stored and are masked in tool output."""
+
+
+@dataclass(slots=True)  # Created for every job, and a frozen dataclass takes three times as long to create.
+class AttemptResult:
+    """The result of one attempt to run a scan job: whether it succeeded, and the scanner's output."""
+
+    job_id: str
+    attempt: int
+    outcome: Outcome
+    error: str | None = None
+    complete: bool = False
+    reachable: bool = False
+    coverage: Mapping[str, object] = field(default_factory=dict)
+    records: tuple[bytes, ...] = ()
+    """Records as JSON texts, in order of appearance."""
+    argv: tuple[str, ...] = ()
+    """The command line, or empty if no program was started."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class StagedObject:
+    """The key, size and checksum of a job result that a worker uploaded to object storage."""
+
+    key: str
+    size: int
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class StageResponse:
+    """The API's response to a worker's submission of job results.
+
+    It lists the IDs of the jobs whose results were accepted, and of those whose results were outdated.
+    """
+
+    accepted: tuple[str, ...]
+    stale: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class UploadSlot:
+    """A presigned URL, valid for 15 minutes, for uploading one job result to object storage."""
+
+    url: str = field(repr=False)
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
+class TokenResponse:
+    """The API's response to a scan worker's request for a new authentication token."""
+
+    token: str = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class BulkResponse:
+    """The API's responses to several requests that a scan worker sent together, in the same order.
+
+    An entry is None if the API did not handle that request. The worker must then send it again separately.
+    """
+
+    responses: tuple[Mapping[str, object] | None, ...] = field(repr=False)
+
+
+_ADAPTERS: Final[dict[type, TypeAdapter[Any]]] = {}
+
+
+def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> ResponseT:
+    """Validate an API response. Unknown fields are ignored because the API may be one version ahead.
+
+    Raises:
+        Defect: The response does not match the model.
+    """
+    if model not in _ADAPTERS:
+        _ADAPTERS[model] = TypeAdapter(model)
+    adapter: TypeAdapter[ResponseT] = _ADAPTERS[model]
+    try:
+        return adapter.validate_python(raw)
+    except ValidationError as error:
+        # Responses carry tokens and secrets, which the original exception would print.
+        errors = field_errors(error, show_values=False)
+        raise Defect(f"The API sent an invalid {model.__name__} response: {errors}") from None
+
+
+def parse_claim(raw: Mapping[str, object]) -> ClaimedBatch:
+    """Parse the API's response to a worker's request for jobs.
+
+    A response without jobs may omit the other fields, such as `tool_id`.
+    """
+    if raw.get("jobs") == []:
+        return ClaimedBatch()
+    required = dict.fromkeys(("tool_id", "category", "run_id", "options", "jobs"))
+    return parse_response(ClaimedBatch, {**required, **raw})

@@ -1,0 +1,216 @@
+"""Conversion of the output of nmap's scripts to findings, for live scans and imported files.
+
+Source: the scripts of nmap 7.93, and `nselib/vulns.lua` for the reports of vulnerability scripts.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from runlane.core.hosts import format_endpoint
+from runlane.scanning.tools.adapters.adapter import RawRecord
+from runlane.scanning.tools.adapters.equivalents import translate_finding
+from runlane.scanning.tools.adapters.nmap_xml import texts
+from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, SEVERITIES, MalformedRecord
+
+_CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]+")
+_SCORE: Final = re.compile(r"[0-9]{1,2}(\.[0-9]+)?")
+_CVSS_RATINGS: Final = ((9.0, "critical"), (7.0, "high"), (4.0, "medium"), (0.1, "low"), (0.0, "info"))
+_UNRELIABLE_SCRIPTS: Final = frozenset(
+    {"http-vuln-cve2011-3192", "http-phpmyadmin-dir-traversal", "http-vuln-cve2010-0738"}
+)
+"""Scripts that also report unrelated servers, for example any that answers range requests or every path."""
+_MAX_OUTPUT_CHARS: Final = 65_536
+_SECRET_SCRIPTS: Final = re.compile("brute|creds|dump-hashes|default-accounts|config-backup|passwd")
+"""Scripts whose output contains passwords or their hashes."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Rule:
+    pattern: str
+    """The output that shows the weakness. Only the match is kept as evidence.
+
+    The optional groups `path` and `product` tell apart several findings of one script.
+    """
+    name: str
+    severity: str
+    remediation: str
+
+
+_LOGIN: Final = "Require authentication, and allow connections only from the hosts that need the service."
+_PASSWORD: Final = "Set a strong, unique password."  # noqa: S105
+_SIGNING: Final = ("SMB signing is not required", "medium", "Require message signing on the server.")
+_EMPTY: Final = ("Database account without a password", "critical", _PASSWORD)
+_GUESSED: Final = _Rule("Valid credentials", "Guessable credentials", "high", _PASSWORD)
+_RULES: Final = {
+    "couchdb-databases": _Rule("= _(users|replicator)", "CouchDB without authentication", "high", _LOGIN),
+    "docker-version": _Rule(r"ApiVersion: \S+", "Docker API without authentication", "critical", _LOGIN),
+    "epmd-info": _Rule(r"epmd_port: \d+", "Erlang port mapper is reachable", "low", _LOGIN),
+    "mqtt-subscribe": _Rule("Topics and their most recent payloads", "Open MQTT broker", "high", _LOGIN),
+    "ntp-monlist": _Rule(
+        r"(Clients|Servers|Peers) \(\d+\)", "NTP monlist is enabled", "medium", "Disable the monitor."
+    ),
+    "dns-recursion": _Rule(
+        "Recursion appears to be enabled",
+        "Open DNS resolver",
+        "medium",
+        "Limit recursion to your own clients.",
+    ),
+    "dns-zone-transfer": _Rule(
+        r"\sSOA\s.*", "DNS zone transfer is allowed", "medium", "Limit transfers to the secondary servers."
+    ),
+    "ftp-anon": _Rule("Anonymous FTP login allowed.*", "Anonymous FTP login", "medium", _LOGIN),
+    "http-config-backup": _Rule(
+        r"(?P<path>/\S{1,500}) HTTP/1\.[01] 200",
+        "Configuration backup is served",
+        "high",
+        "Delete the file and replace its secrets.",
+    ),
+    "http-default-accounts": _Rule(
+        r"\[(?P<product>.{1,100})\] at (?P<path>/\S*)", "Default credentials", "critical", _PASSWORD
+    ),
+    "http-git": _Rule(
+        r"(?P<path>/\S{1,500})\s+(Potential )?Git repository found",
+        "Git repository is served",
+        "high",
+        "Remove it from the web root.",
+    ),
+    "http-open-proxy": _Rule("Potentially OPEN proxy", "Open HTTP proxy", "high", _LOGIN),
+    "memcached-info": _Rule(r"Authentication:? +no", "memcached without authentication", "high", _LOGIN),
+    "mongodb-databases": _Rule(r"totalSize = \d+", "MongoDB without authentication", "high", _LOGIN),
+    "ms-sql-empty-password": _Rule("<empty> => Login Success", *_EMPTY),
+    "mysql-empty-password": _Rule("(root|anonymous) account has empty password", *_EMPTY),
+    "nfs-showmount": _Rule(r"/\S{0,500} +\*(?!\S)", "NFS export is open to every host", "high", _LOGIN),
+    "redis-info": _Rule(r"Version:? +\d\S*", "Redis without authentication", "high", _LOGIN),
+    "smb-enum-shares": _Rule(
+        r"(?s)Type: STYPE_DISKTREE(?:(?!Type:).){0,500}Anonymous access: READ",
+        "SMB share without authentication",
+        "high",
+        _LOGIN,
+    ),
+    "smb-protocols": _Rule(r"NT LM 0\.12 \(SMBv1\)", "SMB 1 is enabled", "medium", "Disable SMB 1."),
+    "smb-security-mode": _Rule("message_signing: (disabled|supported)", *_SIGNING),
+    "smb2-security-mode": _Rule("Message signing (enabled but|is disabled and) not required", *_SIGNING),
+    "smtp-open-relay": _Rule("Server is an open relay.*", "Open mail relay", "high", _LOGIN),
+    "socks-open-proxy": _Rule("status: open", "Open SOCKS proxy", "high", _LOGIN),
+    "ssh2-enum-algos": _Rule(
+        "diffie-hellman-group1-sha1|3des-cbc|arcfour|hmac-md5|ssh-dss",
+        "Weak SSH algorithms",
+        "medium",
+        "Use the default algorithms of a current SSH server.",
+    ),
+    "sshv1": _Rule("Server supports SSHv1", "SSH 1 is enabled", "high", "Allow only SSH 2."),
+    "ssl-enum-ciphers": _Rule(
+        r"(SSLv3|TLSv1\.[01]):\s+ciphers", "Obsolete TLS version", "medium", "Require TLS 1.2."
+    ),
+    "sslv2": _Rule("SSLv2 supported", "SSL 2 is enabled", "high", "Require TLS 1.2."),
+    "vnc-info": _Rule("Server does not require authentication", "VNC without a password", "critical", _LOGIN),
+    "x11-access": _Rule("X server access is granted", "X server without access control", "critical", _LOGIN),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptTarget:
+    """The service that a script examined. A script for the whole host has no port."""
+
+    host: str
+    port: object = None
+    protocol: object = "tcp"
+    is_tls: bool = False
+
+    def locate(self, path: str | None = None) -> RawRecord:
+        if path and isinstance(self.port, int):
+            scheme = "https" if self.is_tls else "http"
+            return {"url": f"{scheme}://{format_endpoint(self.host, self.port)}{path}"}
+        return {"host": self.host, "port": self.port, "protocol": self.protocol}
+
+
+def read_findings(script: Element, target: ScriptTarget) -> Iterator[RawRecord]:
+    """Yield the weaknesses that a `<script>` reports."""
+    check, output = _read_script(script)
+    if rule := _RULES.get(check) or (_GUESSED if check.endswith("-brute") else None):
+        for match in {match[0]: match for match in re.finditer(rule.pattern, output)}.values():
+            groups = match.groupdict()
+            product = "-".join(re.findall("[a-z0-9]+", groups.get("product", "").lower()))
+            record = {
+                "check": f"{check}:{product}" if product else check,
+                "name": rule.name,
+                "severity": rule.severity,
+                "remediation": rule.remediation,
+                "evidence": f"{check}: {' '.join(match[0].split())}",
+                **target.locate(groups.get("path")),
+            }
+            yield translate_finding("nmap", record)
+    for table in script.iterfind("table"):
+        if check == "vulners":
+            for row in table.iterfind("table"):
+                yield {**_read_vulners(row, table.get("key", "")), **target.locate()}
+        elif _value(table, "state").startswith(("VULNERABLE", "LIKELY VULNERABLE")):
+            yield {**_read_report(check, table, output), **target.locate()}
+
+
+def read_other_output(script: Element, target: ScriptTarget) -> RawRecord:
+    """Convert a `<script>` without findings to one of severity `info`, or raise `MalformedRecord`."""
+    check, output = _read_script(script)
+    if not output or output.startswith("ERROR"):
+        raise MalformedRecord(f"The script {check:.60} failed or printed nothing.")
+    evidence = (
+        "The output may contain credentials and was not kept." if _SECRET_SCRIPTS.search(check) else output
+    )
+    return {
+        "check": f"nmap:{check}",
+        "name": f"Output of nmap's script {check}",
+        "severity": "info",
+        "evidence": evidence[:MAX_EVIDENCE_LENGTH],
+        **target.locate(),
+    }
+
+
+def _read_script(script: Element) -> tuple[str, str]:
+    return script.get("id", "").lower(), script.get("output", "").strip()[:_MAX_OUTPUT_CHARS]
+
+
+def _read_vulners(row: Element, software: str) -> RawRecord:
+    name = _value(row, "id")
+    return {
+        "check": "vulners",
+        "name": name,
+        "discriminator": name,
+        **_rate(_value(row, "cvss"), "info"),
+        "evidence": f"The version of {software} is listed as affected. The flaw itself was not tested.",
+        "cve": _CVE.findall(name),
+        "cpe": [software] if software.startswith("cpe:") else [],
+    }
+
+
+def _read_report(check: str, table: Element, output: str) -> RawRecord:
+    risk = re.search(r"risk factor: (\w+)", output.lower())
+    severity = risk[1] if risk and risk[1] in SEVERITIES else "medium"
+    name = _value(table, "title")[:400] or check
+    rating = _rate(table.findtext("table[@key='scores']/elem", ""), severity)
+    if check in _UNRELIABLE_SCRIPTS or _value(table, "state").startswith("LIKELY"):
+        name, rating = f"Unconfirmed: {name}", {**rating, "severity": "low"}
+    return {
+        "check": check,
+        "name": name,
+        "discriminator": _value(table, "title"),
+        **rating,
+        "description": "\n".join(texts(table, "table[@key='description']/elem")),
+        "evidence": output,
+        "references": texts(table, "table[@key='refs']/elem"),
+        "cve": _CVE.findall(" ".join(texts(table, "table[@key='ids']/elem"))),
+    }
+
+
+def _rate(cvss: str, default_severity: str) -> RawRecord:
+    match = _SCORE.match(cvss)
+    if match is None:
+        return {"severity": default_severity}
+    score = float(match[0])
+    return {"severity": next(name for low, name in _CVSS_RATINGS if score >= low), "cvss_score": score}
+
+
+def _value(table: Element, key: str) -> str:
+    return table.findtext(f"elem[@key='{key}']", "").strip()

@@ -1,0 +1,48 @@
+"""The built-in checks, which are read from the package's files `catalog/CLASS/ID.yaml` on first use."""
+
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import yaml
+
+from runlane.scanning.tools.checks.model import Check
+
+__all__ = ["CATALOG", "Check", "builtin_checks", "find_equivalent", "select_checks"]
+
+CATALOG: Final = Path(__file__).with_name("catalog")
+
+
+@cache
+def builtin_checks() -> Mapping[str, Check]:
+    """Return the checks by ID. A test validates their files, which spares the probes importing pydantic."""
+    documents = (yaml.load(path.read_bytes(), yaml.CSafeLoader) for path in sorted(CATALOG.glob("*/*.yaml")))
+    return {document["id"]: Check.from_document(document) for document in documents}
+
+
+def find_equivalent(program: Literal["nmap", "nuclei"], rule_id: str) -> Check | None:
+    """Return the built-in check that reports the same weakness as an nmap script or a nuclei template."""
+    return next((check for check in builtin_checks().values() if rule_id in getattr(check, program)), None)
+
+
+def select_checks(tool: str, options: Mapping[str, Any]) -> list[Check]:
+    """Return a tool's checks under its validated options `checks`, `only`, `skip` and `default_logins`.
+
+    Raises:
+        ValueError: A custom check has an unusable pattern, or `only` names an unknown check.
+    """
+    custom = {document["id"]: Check.from_document(document) for document in options.get("checks") or ()}
+    for check in custom.values():
+        check.compile_patterns()
+    # dnscheck is not given the custom checks, so it cannot tell their IDs from mistakes.
+    if tool != "dnscheck" and (unknown := set(options.get("only") or ()) - {*builtin_checks(), *custom}):
+        raise ValueError(f"No check is named {min(unknown)!r}. Use an ID from `runlane config check list`")
+    return [
+        check
+        for check in {**builtin_checks(), **custom}.values()
+        if check.tool == tool
+        and (not check.default_login or options.get("default_logins") is True)
+        and check.id in (options.get("only") or (check.id,))
+        and check.id not in (options.get("skip") or ())
+    ]

@@ -1,0 +1,34 @@
+"""The generated list of built-in checks."""
+
+from runlane.scanning.tools.checks import CATALOG, builtin_checks
+
+
+def render_checks() -> str:
+    checks = builtin_checks()
+    untested = sum(check.tested_with is None for check in checks.values())
+    lines = [
+        "<!-- Generated from runlane/scanning/tools/checks/catalog by `runlane admin docs`. Do not edit. -->",
+        "# Built-in checks",
+        "",
+        f"Of these {len(checks)} checks, **{untested} have not been tested against a real server** "
+        "and may miss their weakness.",
+        "Their servers were not found in Debian 12, or from the maker on PyPI or npm. "
+        "conda-forge and Maven were searched for only some of them.",
+        "The others are tested against the named server, and against its secure configuration if it has one.",
+        "CI runs most of these tests, and `make test-checks` runs the rest.",
+        "All TCP and web checks are tested against a site that answers 200 to everything.",
+        "See [Checks](../guides/checks.md) for how they run and how to add your own.",
+    ]
+    for folder in sorted(CATALOG.glob("*/")):
+        lines += [
+            "",
+            f"## {folder.name}",
+            "",
+            "| Check | Severity | Finding | Ports | Tested with |",
+            "|-" * 5 + "|",
+        ]
+        for check in (checks[path.stem] for path in sorted(folder.glob("*.yaml"))):
+            ports = ", ".join(f"{port}/udp" if check.udp else str(port) for port in check.ports)
+            tested = check.tested_with or "**not tested**"
+            lines.append(f"| `{check.id}` | {check.severity} | {check.name} | {ports} | {tested} |")
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,195 @@
+"""The format of a check file. `docs/guides/checks.md` describes it for authors."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, ClassVar, Final, Literal, Self, cast
+
+import re2
+
+MAX_EVIDENCE_LENGTH: Final = 500
+
+PLACEHOLDER: Final = re.compile(r"\{\{(\w+)\}\}")
+_ESCAPE_OR_PLACEHOLDER: Final = re.compile(rb"\\x([0-9a-fA-F]{2})|\\(.?)|\{\{(\w+)\}\}", re.DOTALL)
+_ESCAPES: Final = {b"r": b"\r", b"n": b"\n", b"t": b"\t", b"0": b"\0", b"\\": b"\\"}
+
+
+class _Section:
+    __pydantic_config__: ClassVar = {"extra": "forbid", "strict": True, "str_max_length": 4_000}
+
+
+@dataclass(frozen=True)
+class Exchange(_Section):
+    """One request to a TCP or UDP service, with the patterns that interpret the response."""
+
+    expect: str
+    """The response of a vulnerable service."""
+    send: str = ""
+    """Empty to wait for the service's greeting."""
+    denied: str | None = None
+    """The response of a protected service. A response that matches neither pattern is inconclusive."""
+    when: str | None = None
+    """A named group of an earlier `expect`. The exchange is skipped unless that group matched."""
+    rejected: str | None = None
+    """The response of a service that refuses the scanner's address, which proves no fix."""
+
+
+@dataclass(frozen=True)
+class HttpRule(_Section):
+    """The requests of a web check, and the conditions that a vulnerable response meets."""
+
+    paths: Sequence[str] = ()
+    scope: Literal["root", "directories", "pages"] = "root"
+    """`paths` are relative to the root or to every directory. `pages` examines the crawled pages instead."""
+    product: str | None = None
+    """A case-insensitive pattern that recognizes the product in a page or its headers."""
+    method: Literal["GET", "POST", "PROPFIND"] = "GET"
+    headers: Mapping[str, str] = field(default_factory=dict)
+    body: str = ""
+    status: Sequence[int] = (200,)
+    format: Literal["json", "file"] | None = None
+    """The body's format, so that a page that quotes a pattern is no match. A file is anything but HTML."""
+    match: Sequence[str] = ()
+    """Patterns that must all occur in the body."""
+    ignore: str | None = None
+    """Occurrences of `match` that contain this pattern, such as placeholders, do not count."""
+    match_headers: str | None = None
+    absent: str | None = None
+    detector: Literal["env", "git", "listing", "headers"] | None = None
+    """A function in `runlane.scanning.probes.web_detectors` that replaces the patterns."""
+
+
+@dataclass(frozen=True, eq=False)
+class Check(_Section):
+    """A test for one weakness. Exactly one of `http`, `tcp`, `udp` and `detector` is set."""
+
+    id: str
+    name: str
+    severity: Literal["info", "low", "medium", "high", "critical"]
+    description: str
+    remediation: str
+    cwe: Sequence[str] = ()
+    references: Sequence[str] = ()
+    ports: Sequence[int] = ()
+    """The software's usual ports."""
+    services: Sequence[str] = ()
+    """The protocols, as port scans name them, on which a TCP check runs whatever the port."""
+    http: HttpRule | None = None
+    tcp: Sequence[Exchange] = ()
+    udp: Exchange | None = None
+    control: Exchange | None = None
+    """A request that a protected service still answers. Only then do silence and a disconnect prove a fix."""
+    detector: Literal["dns", "tls", "ldap", "rsync", "shell", "smb", "ssh"] | None = None
+    """The built-in code that runs the check, if requests and patterns cannot express it."""
+    values: Sequence[str] = ("",)
+    """The replacements for `{{value}}`, which are tried in order until one matches."""
+    default_login: bool = False
+    """Whether the check sends a vendor's default password, which needs the option `default_logins`."""
+    possible: bool = False
+    """Whether a match is only a hint, like a `possible` exposure. Its findings get the tag `possible`."""
+    plaintext_only: bool = False
+    """Whether a TCP service passes the check by using TLS."""
+    nmap: Sequence[str] = ()
+    """The nmap scripts that report the same weakness."""
+    nuclei: Sequence[str] = ()
+    """The nuclei templates that report the same weakness."""
+    tested_with: str | None = None
+    """The real server against which the test suite runs the check."""
+
+    @classmethod
+    def from_document(cls, document: Mapping[str, Any]) -> Self:
+        """Build a check from a document that has passed `validation.validate_check`."""
+        sections = {
+            "http": document.get("http") and HttpRule(**document["http"]),
+            "tcp": [Exchange(**each) for each in document.get("tcp", ())],
+            **{name: document.get(name) and Exchange(**document[name]) for name in ("udp", "control")},
+        }
+        return cls(**{**document, **sections})
+
+    @property
+    def tool(self) -> str:
+        """The name of the built-in tool that runs the check."""
+        if self.http or self.udp:
+            return "webcheck" if self.http else "udpcheck"
+        return "dnscheck" if self.detector == "dns" else "netcheck"
+
+    @property
+    def exchanges(self) -> list[Exchange]:
+        return [each for each in (*self.tcp, self.udp, self.control) if each]
+
+    def compile_patterns(self) -> None:
+        """Raise `ValueError` if a pattern is unusable. Never call this in a process that workspaces share."""
+        if rule := self.http:
+            for pattern in (*rule.match, rule.ignore, rule.match_headers, rule.absent, rule.product):
+                compile_pattern(pattern or "")
+        for exchange in self.exchanges:
+            compile_pattern(exchange.denied or "")
+            compile_pattern(exchange.rejected or "")
+            if compile_pattern(exchange.expect).search(b""):
+                raise ValueError(f"expect: {exchange.expect!r:.80} matches an empty response. Narrow it")
+
+    def finding(self, evidence: str, **location: object) -> dict[str, object]:
+        """Build a finding record. `location` is `url`, or `host` with an optional `port` and `protocol`."""
+        return {
+            "check": self.id,
+            "name": self.name,
+            "severity": self.severity,
+            "description": self.description,
+            "evidence": evidence[:MAX_EVIDENCE_LENGTH],
+            "remediation": self.remediation,
+            "references": list(self.references),
+            "cwe": list(self.cwe),
+            **({"tags": ["possible"]} if self.possible else {}),
+            **location,
+        }
+
+
+@lru_cache(maxsize=2_048)
+def compile_pattern(pattern: str) -> re.Pattern[bytes]:
+    """Compile a pattern over bytes, in which `.` matches any byte, or raise `ValueError`.
+
+    RE2 matches in linear time, so a server's response cannot stall a worker.
+    """
+    options = re2.Options()
+    options.encoding, options.dot_nl, options.log_errors = re2.Options.Encoding.LATIN1, True, False
+    options.max_mem = 1024 * 1024
+    try:
+        return cast("re.Pattern[bytes]", re2.compile(pattern.encode(), options))
+    except re2.error as error:
+        reason = error.args[0].decode(errors="replace")
+        raise ValueError(f"Pattern {pattern!r:.80} is not valid RE2 syntax: {reason}") from error
+
+
+def search(pattern: str | None, data: bytes, ignore: str | None = None) -> dict[str, bytes] | None:
+    """Return the named groups of the first match that lacks `ignore`, or None if there is none."""
+    matches = compile_pattern(pattern).finditer(data) if pattern is not None else ()
+    match = next((each for each in matches if not (ignore and compile_pattern(ignore).search(each[0]))), None)
+    if match is None:
+        return None
+    groups = cast("dict[bytes, bytes | None]", match.groupdict())
+    return {name.decode(): value for name, value in groups.items() if value is not None}
+
+
+def render(template: str, variables: Mapping[str, bytes]) -> bytes:
+    r"""Replace the escapes (`\r`, `\n`, `\t`, `\0`, `\\`, `\xHH`) and `{{variables}}` of a request.
+
+    Raises:
+        ValueError: An escape is unknown.
+    """
+
+    def substitute(match: re.Match[bytes]) -> bytes:
+        digits, letter, name = match.groups()
+        if digits or name:
+            return bytes([int(digits, 16)]) if digits else variables.get(name.decode(), b"")
+        if letter not in _ESCAPES:
+            raise ValueError(rf"{template!r:.80} has an unknown escape. Use \r, \n, \t, \0, \\ or \xHH")
+        return _ESCAPES[letter]
+
+    return _ESCAPE_OR_PLACEHOLDER.sub(substitute, template.encode())
+
+
+def format_evidence(summary: str, groups: Mapping[str, bytes]) -> str:
+    """Append the group `evidence` to a summary. No other part of a response is kept, as it may be secret."""
+    excerpt = re.sub(rb"[^!-~]+", b" ", groups.get("evidence", b"")[:MAX_EVIDENCE_LENGTH]).decode().strip()
+    return f"{summary}: {excerpt}" if excerpt else f"{summary}."

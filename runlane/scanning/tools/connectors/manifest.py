@@ -1,0 +1,290 @@
+"""The manifest of a connector: its validation, and how the tool is run."""
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, field_validator
+
+from runlane.core.documents import DocumentError, load_document
+from runlane.core.errors import Invalid
+from runlane.core.validation import StrictModel, to_invalid
+from runlane.scanning.tools import TOOLS, Category, FanOut, ProcessMode, Tool, Toolset
+from runlane.scanning.tools.adapters.adapter import (
+    Adapter,
+    Command,
+    OutputReader,
+    PerJob,
+    ToolContext,
+    ToolJob,
+)
+from runlane.scanning.tools.adapters.nmap import NmapXmlReader
+from runlane.scanning.tools.adapters.options import Schema, ToolOptions
+from runlane.scanning.tools.connectors.options import (
+    DeclaredOptions,
+    ShortArgument,
+    expand_arguments,
+    option_type,
+    option_value,
+    placeholder_error,
+    require_printable,
+)
+from runlane.scanning.tools.connectors.records import RecordReader, job_line
+
+MAX_SOURCE_BYTES: Final = 64 * 1024
+MAX_BATCH_S: Final = 86_400
+
+_REGISTRY: Final = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,252}[a-z0-9])?(?::[0-9]{1,5})?")
+_IMAGE_PATH: Final = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,126}[a-z0-9])?")
+_PROGRAM: Final = re.compile(r"/[A-Za-z0-9._/+-]{1,254}")
+
+_ISOLATED: Final = "Container isolation cannot be relaxed; remove this key"
+_DOCKER_KEY_HINTS: Final[Mapping[str, str]] = {
+    **dict.fromkeys(("privileged", "cap_add", "capabilities", "devices", "device_requests"), _ISOLATED),
+    **dict.fromkeys(("mounts", "volumes", "binds", "volumes_from", "ports"), _ISOLATED),
+    **dict.fromkeys(("network_mode", "pid_mode", "ipc_mode", "userns_mode", "security_opt"), _ISOLATED),
+    **dict.fromkeys(("env", "environment"), "Pass options as arguments or on standard input instead"),
+    "user": "The worker chooses an unprivileged user; remove this key",
+    "tag": "Tags are mutable; pin the image with 'digest' instead",
+}
+
+
+class ConnectorNetwork(StrEnum):
+    """The network that a container is attached to."""
+
+    NONE = "none"
+    TARGETS = "targets"  # a network that the worker's operator created, never the host network
+
+
+class Input(StrEnum):
+    """How a container receives its job."""
+
+    ARGV = "argv"
+    STDIN = "stdin"  # one line of JSON
+
+
+class Output(StrEnum):
+    """The format of a container's standard output."""
+
+    RECORDS = "records"
+    NMAP_XML = "nmap-xml"
+
+
+class Limits(StrictModel):
+    """A connector's limits: resources per container, and total and concurrent jobs per batch."""
+
+    memory_mb: int = Field(default=256, ge=8, le=65_536, description="Memory limit. Swap is disabled.")
+    cpus: float = Field(default=1.0, ge=0.05, le=64)
+    pids: int = Field(default=128, ge=1, le=4_096)
+    tmpfs_mb: int = Field(default=16, ge=0, le=4_096, description="Size of /tmp, the only writable path.")
+    timeout_s: float = Field(default=300.0, ge=1, le=14_400, description="Timeout of one job.")
+    silence_s: float = Field(default=60.0, ge=1, le=14_400, description="Maximum time without output.")
+    output_mb: int = Field(default=16, ge=1, le=256, description="Maximum size of the standard output.")
+    parallelism: int = Field(default=2, ge=1, le=32, description="Concurrent containers per batch.")
+    max_batch: int = Field(default=6, ge=1, le=100, description="Jobs per batch.")
+
+    @field_validator("max_batch")
+    @classmethod
+    def _check_duration(cls, jobs: int, info: ValidationInfo) -> int:
+        if math.ceil(jobs / info.data.get("parallelism", jobs)) * info.data.get("timeout_s", 0) > MAX_BATCH_S:
+            raise ValueError(
+                f"A batch of jobs could take longer than the limit of {MAX_BATCH_S} s; lower max_batch or "
+                "timeout_s, or raise parallelism"
+            )
+        return jobs
+
+
+def _check_placeholder(argument: str, info: ValidationInfo) -> str:
+    fans_out = info.data.get("fans_out", FanOut.WEB_SERVICES)
+    has_address = info.data.get("network") is not ConnectorNetwork.NONE
+    if error := placeholder_error(argument, fans_out, info.data.get("options"), has_address=has_address):
+        raise ValueError(error)
+    return argument
+
+
+_Argument = Annotated[str, Field(min_length=1, max_length=1_000), AfterValidator(require_printable)]
+
+
+class Manifest(StrictModel):
+    """The manifest of a connector: its image, command line, options and limits."""
+
+    # Order matters: a validator finds only the valid fields above its own in `info.data`.
+    slug: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="The tool name that steps use.")
+    name: Annotated[str, Field(min_length=1, max_length=100), AfterValidator(require_printable)]
+    version: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._+-]{0,49}$")
+    category: Category = Field(strict=False, description="The kind of records that the tool produces.")
+    fans_out: FanOut = Field(strict=False, description="A step creates one job for each of these.")
+    image: str = Field(max_length=255, description="The image repository, without a tag or digest.")
+    digest: str = Field(pattern=r"^sha256:[0-9a-f]{64}$", description="The image ID or repository digest.")
+    network: ConnectorNetwork = Field(strict=False)
+    read_only: bool = Field(
+        default=False, description="Whether the tool cannot change a target. If not, its steps are intrusive."
+    )
+    options: DeclaredOptions = Field(default_factory=dict)
+    entrypoint: list[_Argument] = Field(
+        min_length=1, max_length=16, description="The program's absolute path and its fixed arguments."
+    )
+    argv: list[Annotated[_Argument, AfterValidator(_check_placeholder)]] = Field([], max_length=64)
+    ipv6: list[ShortArgument] = Field([], max_length=8, description="Replaces {ipv6} for IPv6 targets.")
+    input: Input = Field(strict=False)
+    output: Output = Field(strict=False)
+    limits: Limits = Field(default_factory=Limits)
+
+    @field_validator("slug")
+    @classmethod
+    def _check_slug(cls, slug: str) -> str:
+        if slug in TOOLS:
+            raise ValueError("A built-in tool has this name; choose another name for the connector")
+        return slug
+
+    @field_validator("image")
+    @classmethod
+    def _check_image(cls, image: str) -> str:
+        first, *rest = image.split("/")
+        if not (_REGISTRY if rest else _IMAGE_PATH).fullmatch(first) or not all(
+            map(_IMAGE_PATH.fullmatch, rest)
+        ):
+            raise ValueError(
+                "Use a lower-case image repository name without a tag or digest, such as example/scanner"
+            )
+        return image
+
+    @field_validator("network", mode="before")
+    @classmethod
+    def _reject_host_network(cls, network: object) -> object:
+        if network == "host":
+            raise ValueError(
+                "Network 'host' is not allowed, because the container could reach services on the worker's "
+                "machine; set 'network' to 'targets' instead"
+            )
+        return network
+
+    @field_validator("entrypoint")
+    @classmethod
+    def _check_entrypoint(cls, arguments: list[str]) -> list[str]:
+        if not _PROGRAM.fullmatch(arguments[0]):
+            raise ValueError("The entrypoint must start with the absolute path of the program in the image")
+        if any("{" in argument or "}" in argument for argument in arguments):
+            raise ValueError("The entrypoint must not contain placeholders in braces; move them to 'argv'")
+        return arguments
+
+    @field_validator("output")
+    @classmethod
+    def _check_output(cls, output: Output, info: ValidationInfo) -> Output:
+        if output is Output.NMAP_XML and (
+            info.data.get("category") not in {Category.PORTS_SCANNER, None}
+            or info.data.get("network") is ConnectorNetwork.NONE
+            or "ports" not in info.data.get("options", ["ports"])
+        ):
+            raise ValueError(
+                "If 'output' is 'nmap-xml', set 'category' to 'ports_scanner', set 'network' to 'targets', "
+                "and declare an option named 'ports'"
+            )
+        return output
+
+    def tool(self) -> Tool:
+        """Convert this manifest to a `Tool`, the definition that the server needs to schedule jobs."""
+        return Tool(
+            name=self.slug,
+            category=self.category,
+            fans_out=self.fans_out,
+            timeout_s=self.limits.timeout_s,
+            parallelism=self.limits.parallelism,
+            toolset=Toolset.CONTAINER,
+            process_mode=ProcessMode.PER_JOB,
+            max_batch=self.limits.max_batch,
+            large_max_batch=self.limits.max_batch,
+            version=self.version,
+        )
+
+    def option_schema(self) -> Schema:
+        """Return this tool's own options and their types. Options common to all tools are not included."""
+        return {name: option_type(option) for name, option in self.options.items()}
+
+    def adapter(self) -> Adapter:
+        """Return the `Adapter` that builds this tool's command line and parses its output."""
+        return Adapter(
+            programs=(),
+            schema=self.option_schema(),
+            execution=PerJob((self._stage,)),
+            silence_s=self.limits.silence_s,
+            needs_address=self.network is ConnectorNetwork.TARGETS,
+            address_space_bytes=None,
+        )
+
+    def as_json(self) -> dict[str, object]:
+        """Return this manifest as the JSON that is stored, with defaults filled in.
+
+        `read_manifest` parses it.
+        """
+        return self.model_dump(mode="json")
+
+    def _stage(
+        self, job: ToolJob, options: ToolOptions, _context: ToolContext
+    ) -> tuple[Command, OutputReader]:
+        arguments = expand_arguments(self.argv, job, options, declared=self.options, ipv6=self.ipv6)
+        values = {name: option_value(name, option, options) for name, option in self.options.items()}
+        stdin = job_line(job, values, options) if self.input is Input.STDIN else b""
+        command = Command((*self.entrypoint, *arguments), stdin)
+        if self.output is Output.RECORDS:
+            return command, RecordReader(job.job_id)
+        return command, NmapXmlReader(job.address or job.host, str(values["ports"]))
+
+
+@dataclass(frozen=True, slots=True)
+class Connector:
+    """A registered connector: a scan tool that runs in a container, as described by its manifest.
+
+    Scan definitions refer to a connector by the manifest's `slug`. Jobs refer to it by `tool_id`.
+    """
+
+    tool_id: str
+    manifest: Manifest
+
+
+def read_manifest(raw: object) -> Manifest:
+    """Validate and parse the manifest of a connector.
+
+    Raises:
+        Invalid: `connector.invalid`, with one entry in `fields` per error.
+    """
+    try:
+        return Manifest.model_validate(raw)
+    except ValidationError as error:
+        invalid = to_invalid(error, "manifest", "connector.invalid")
+    invalid.fields = {key: _DOCKER_KEY_HINTS.get(key.lower(), text) for key, text in invalid.fields.items()}
+    raise invalid
+
+
+def load_manifest(source: bytes | str) -> Mapping[str, object]:
+    """Parse a YAML or JSON manifest without validating it.
+
+    Raises:
+        Invalid: `connector.invalid` if the source is too large or malformed.
+    """
+    try:
+        return load_document(source, "a manifest", MAX_SOURCE_BYTES)
+    except DocumentError as error:
+        fields = {"manifest": str(error)}
+        raise Invalid(
+            "The connector's manifest cannot be parsed as a YAML or JSON object.",
+            code="connector.invalid",
+            fields=fields,
+        ) from error
+
+
+def manifest_schema() -> str:
+    """Return the JSON Schema of connector manifests, for editors.
+
+    It omits the rules that span several fields.
+    """
+    schema = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "$comment": "Generated by `runlane admin docs`. Do not edit.",
+        **Manifest.model_json_schema(),
+    }
+    return json.dumps(schema, indent=1, sort_keys=True, ensure_ascii=False) + "\n"

@@ -1,0 +1,96 @@
+"""The allow lists of a scan without the option `intrusive`: the URLs that it may request and the ports that
+it may send to.
+
+Many applications act on a GET request, and an action can have any name in any language. A URL is therefore
+harmless only if all of its parts are known. Source: `docs/adr/0037-harmless-by-default.md`.
+"""
+
+import re
+from typing import Final
+
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks.model import compile_pattern
+from runlane.scanning.tools.portlists import PRINTER_PORTS
+from runlane.scanning.tools.urls import Url
+
+_PAGE_WORDS: Final = """
+    about accessibility account accounts admin administration administrator api app apps article articles
+    assets auth author authors blog blogs browse calendar careers cart catalog catalogue categories category
+    changelog community company conditions console contact content contents css customers dashboard
+    details developer developers doc docs documentation documents downloads error errors events examples faq
+    faqs features files forum forums gallery guide guides health help history home images img imprint index
+    info intranet item items jobs js landing legal library license login main manual media members menu
+    metrics news of openapi our overview page pages partners people policy portal posts press pricing privacy
+    product products profile projects public readme reference releases reports resources scripts search
+    security services settings shop signin site sitemap static statistics stats status stories support
+    swagger tags team terms themes topics tutorials ui uploads us users version web welcome wiki wp www
+    de en es fr it ja nl pt zh datenschutz impressum kontakt
+""".split()  # noqa: SIM905
+"""Words that name something to read. A word that is also a usual command, such as `archive`, is left out."""
+
+_TOP_DIRECTORIES: Final = """
+    archive archives backup backups beta conf config data db demo dev drafts internal legacy lib logs old
+    private secret src staging temp test tests tmp upload vendor
+""".split()  # noqa: SIM905
+"""Names that are harmless only as the first directory of a path: `/backup/`, but not `/sites/1/backup/`."""
+
+_WORD: Final = rf"(?:{'|'.join(_PAGE_WORDS)}|v?[0-9]+)"
+_NAME: Final = rf"{_WORD}(?:[-_]{_WORD})*"
+_PAGE: Final = (
+    rf"(?:(?:{'|'.join(_TOP_DIRECTORIES)})/)?(?:{_NAME}/)*"
+    rf"(?:{_NAME}(?:\.(?:html?|php|aspx?|jsp|json|xml))?|default\.aspx?)?"
+)
+# A directory such as `run.php/` would be a program that gets the rest of the path as its argument.
+_FILE: Final = (
+    r"(?:\.?[\w@~+-]+(?:\.[0-9][\w-]*)*/)*(?:\.[\w.-]+|(?:[\w@~+.-]|%20)+"
+    r"\.(?:m?js|css|map|txt|md|pdf|ico|png|jpe?g|gif|svg|webp|avif|woff2?|[ot]tf|eot|mp[34]|webm))"
+)
+_PARAMETER: Final = (
+    r"(?:(?:id|p|page|page_id|offset|year|month)=[0-9]{1,12}|(?:lang|locale|hl)=[a-z]{2}(?:[-_][a-z]{2})?"
+    r"|utm_[a-z]+=[\w.-]*)"
+)
+_QUERY: Final = rf"{_PARAMETER}(?:&{_PARAMETER})*"
+_VERSION: Final = r"(?:(?:v|ver|version|t|_)=[\w.-]+|[0-9][0-9a-f.]*|[0-9a-f]{8,64})"
+
+HARMLESS_TARGET_PATTERN: Final = rf"/(?:{_PAGE}(?:\?{_QUERY})?|{_FILE}(?:\?{_VERSION})?)$"
+"""Matches the path and query of a harmless URL, if case is ignored. The syntax is RE2's."""
+
+_KNOWN_SYSTEM_PORTS: Final = frozenset({
+    21, 22, 23, 25, 53, *range(80, 91), 110, 111, 135, 139, 143, 389, 443, 444, 445, 465, 554, 587, 591, 631,
+    636, 800, 801, 808, 843, 853, 873, 880, 888, 990, 992, 993, 995,
+})  # fmt: skip
+_DEVICE_PORTS: Final = (
+    1911, 1962, 2404, 2455, 2575, 4001, 4840, 4911, 5006, 5007, 5094, 6101, 9600, 10001, 11112, 18245, 20000,
+    20547, 44818,
+)  # fmt: skip
+"""The usual ports of industrial controllers, medical devices, serial converters and label printers."""
+
+LISTEN_ONLY_PORTS: Final = frozenset({*range(1, 1_024), *_DEVICE_PORTS, *PRINTER_PORTS}) - _KNOWN_SYSTEM_PORTS
+"""Ports that get no data unless they greet in a known protocol.
+
+Ports below 1024 have assigned protocols, such as LPD on 515 and Modbus on 502, so only those whose protocols
+the probes speak are exempt.
+"""
+
+
+def is_harmless(url: Url) -> bool:
+    """Return whether a URL names a static file, or a page whose path and query have only known parts."""
+    target = f"{url.path}?{url.query}" if url.query else url.path
+    return compile_pattern(f"(?i)^{HARMLESS_TARGET_PATTERN}").search(target.encode()) is not None
+
+
+def has_harmless_query(url: Url) -> bool:
+    """Return whether a URL has no query, or one that only selects a page or a language."""
+    return not url.query or compile_pattern(f"(?i)^{_QUERY}$").search(url.query.encode()) is not None
+
+
+def is_document(url: Url) -> bool:
+    """Return whether a URL names an HTML file. Only the page that links to it can show that it is static."""
+    return not url.query and re.fullmatch(r"(?:/[\w-]+)+\.html?", url.path) is not None
+
+
+def may_send_to(port: int, service: str | None) -> bool:
+    """Return whether a scan may send requests to an open TCP port, given its protocol if that is known."""
+    return port not in LISTEN_ONLY_PORTS or any(
+        service in each.services for each in builtin_checks().values()
+    )

@@ -1,0 +1,55 @@
+"""The tool options that may change a target, and that therefore need the option `intrusive`."""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from runlane.scanning.tools.checks.model import Check
+from runlane.scanning.tools.harmless import has_harmless_query, is_harmless
+from runlane.scanning.tools.urls import MalformedUrl, parse_url
+
+MAX_HARMLESS_INTENSITY: Final = 2
+"""The highest `--version-intensity` at which nmap sends only a port's own probes and the most common ones."""
+
+_OVERRIDE_HEADER: Final = re.compile(r"method|ur[il]\b", re.IGNORECASE)
+"""Headers such as `X-HTTP-Method-Override` and `X-Original-URL`, which turn a request into another one."""
+_PLAIN_HEADER: Final = re.compile("accept-language|cookie|from|user-agent|x-bug-bounty", re.IGNORECASE)
+_PLAIN_VALUE: Final = re.compile(r"[\w .,:;/@=+*()-]*")
+
+
+def only_reads(check: Check) -> bool:
+    """Return whether a custom check only waits for a greeting or sends plain GETs for harmless URLs."""
+    if (rule := check.http) is None:
+        return not check.udp and not any(exchange.send for exchange in check.exchanges)
+    try:
+        urls = [parse_url(f"http://host.invalid{path}") for path in rule.paths]
+    except MalformedUrl:
+        return False
+    return rule.method == "GET" and not (rule.body or rule.headers) and all(map(is_harmless, urls))
+
+
+def find_intrusive_options(tool_id: str, options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a phrase, such as `the option 'templates'`, for each validated option that needs `intrusive`."""
+    for check in map(Check.from_document, options.get("checks") or ()):
+        if check.tool == tool_id and not only_reads(check):
+            yield f"the requests of the custom check {check.id!r}"
+    for name in ("templates", "unsafe_links", "services"):
+        if options.get(name):
+            yield f"the option {name!r}"
+    if (options.get("intensity") or 0) > MAX_HARMLESS_INTENSITY:
+        yield f"an 'intensity' above {MAX_HARMLESS_INTENSITY}"
+    for url in map(parse_url, options.get("start_urls") or ()):
+        if not has_harmless_query(url):
+            yield f"the query of the start URL with the path {url.path!r:.100}"
+    for name in filter(_OVERRIDE_HEADER.search, options.get("headers") or ()):
+        yield f"the header {name!r}"
+
+
+def find_unknown_headers(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a phrase for each header that is neither a stored secret nor a plain description of the client.
+
+    Any other header may be a command, as `SOAPAction` is, and any other value may be an exploit.
+    """
+    for name, value in (options.get("headers") or {}).items():
+        if isinstance(value, str) and not (_PLAIN_HEADER.fullmatch(name) and _PLAIN_VALUE.fullmatch(value)):
+            yield f"the header {name!r}"

@@ -1,0 +1,92 @@
+"""Rules for URLs that scans must skip: unsafe links such as `/logout`, and paths that a user excluded."""
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from typing import Final
+from urllib.parse import unquote
+
+from runlane.scanning.tools.urls import DEFAULT_PORTS, Url, parse_url
+
+MAX_EXCLUDED_PATHS: Final = 100
+MAX_START_URLS: Final = 1_000
+MAX_KNOWN_FINDINGS: Final = 3_000
+"""The limit on a job's `known_findings`. A list of this length may be partial."""
+
+_SESSION_WORDS: Final = (
+    "(?:log|sign)[_-]?(?:out|off)|end[_-]?session|abmelden|ausloggen|deconnexion|cerrar[_-]?sesion"
+)
+_ACTION_WORDS: Final = (
+    "del|delete|remove|destroy|erase|purge|wipe|trash|truncate|flush|revoke|unsubscribe|deactivate|disable"
+    "|disconnect|cancel|uninstall|reset|factoryreset|reboot|restart|shutdown|power[_-]?off|halt|stop|kill"
+    "|terminate|exit|quit"
+)
+_WORD_END: Final = r"$|[/?&=;#_-]|(?-i:[A-Z])|\.(?:php|as[ph]|js[pf]|json|cgi|cfm|pl|do|action|[sx]?htm)"
+
+UNSAFE_URL_PATTERN: Final = (
+    rf"(?i)^[a-z]+://[^/]+/(?:.*(?:{_SESSION_WORDS})"
+    rf"|(?:.*[/?&=;._-])?(?:do)?(?:{_ACTION_WORDS})(?:all|user|account)?)(?:{_WORD_END})"
+)
+"""Matches URLs such as `/logout` and `/item?action=delete`. Valid in both Python and RE2."""
+
+_UNSAFE_URL: Final = re.compile(UNSAFE_URL_PATTERN)
+_GLOB: Final = re.compile(r"[/*][^\x00-\x1f]{0,199}")
+
+
+def read_excluded_paths(value: object) -> tuple[str, ...]:
+    """Validate the `exclude_paths` option and return its URL path patterns, such as `/admin/` or `*.pdf`.
+
+    An unset option (None) yields an empty tuple.
+
+    Raises:
+        ValueError: The value is not a list of at most `MAX_EXCLUDED_PATHS` valid patterns.
+    """
+    if value is None:
+        return ()
+    if not isinstance(value, list) or len(value) > MAX_EXCLUDED_PATHS:
+        raise ValueError(
+            f"Use a list of at most {MAX_EXCLUDED_PATHS} URL paths to exclude, such as /admin/ or *.pdf"
+        )
+    for glob in value:
+        if not isinstance(glob, str) or not _GLOB.fullmatch(glob):
+            raise ValueError(f"Path {glob!r:.100} must start with / or * and have at most 200 characters")
+    return tuple(value)
+
+
+def select_start_urls(texts: Iterable[str], site: Url) -> Iterator[Url]:
+    """Yield the entries of the `start_urls` option that belong to a site, with the site's scheme and port.
+
+    Ports 80 and 443 count as one site, because one usually redirects to the other. `/app` also gives `/app/`.
+    """
+    for url in map(parse_url, texts):
+        is_same_port = url.port == site.port or {url.port, site.port} == set(DEFAULT_PORTS.values())
+        if url.host == site.host and is_same_port:
+            yield replace(site, path=url.path, query=url.query)
+            if re.search(r"/[^/.]+$", url.path):
+                yield replace(site, path=f"{url.path}/", query="")
+
+
+def exclusion_pattern(glob: str) -> str:
+    """Translate a URL path glob, such as `/admin/*`, to a regular expression (RE2) for whole URLs.
+
+    Commas are escaped, because the scan programs split their option values at commas.
+    """
+    path = ".*".join(map(re.escape, glob.split("*"))).replace(",", r"\x2c")
+    return f"(?i)^[a-z]+://[^/]+{path}"
+
+
+@dataclass(frozen=True, slots=True)
+class PathExclusions:
+    globs: tuple[str, ...] = ()
+    """Case-insensitive prefixes of the path and query, in which `*` matches any text."""
+    allows_unsafe: bool = False
+    """Whether URLs that match `UNSAFE_URL_PATTERN` may be requested."""
+
+    def covers(self, url: Url) -> bool:
+        # Servers decode escapes and merge slashes, so neither may hide an excluded path.
+        target = re.sub(r"[/\\]+", "/", unquote(url.path)) + (f"?{unquote(url.query)}" if url.query else "")
+        if not self.allows_unsafe and _UNSAFE_URL.match(url.origin + target[1:]):
+            return True
+        patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in self.globs)
+        return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)

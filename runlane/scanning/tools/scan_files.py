@@ -1,0 +1,339 @@
+"""Parsing of output files of nmap, nuclei, httpx, naabu and subfinder into records.
+
+A syntax error makes the whole file invalid. A well-formed record that cannot be used is rejected on its own.
+"""
+
+import codecs
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from runlane.core.errors import Invalid, TooLarge
+from runlane.core.hosts import MalformedHost, is_under, normalize_name
+from runlane.scanning.tools import RECORD_PARSERS
+from runlane.scanning.tools.adapters import httpx, naabu, nmap_xml, nuclei
+from runlane.scanning.tools.adapters.adapter import RawRecord
+from runlane.scanning.tools.adapters.nmap_findings import ScriptTarget, read_findings, read_other_output
+from runlane.scanning.tools.adapters.projectdiscovery import text_or_none
+from runlane.scanning.tools.outcomes import add_rejection
+from runlane.scanning.tools.records import Category, Fields, MalformedRecord, parse_finding_record
+from runlane.scanning.tools.urls import parse_url
+
+MAX_RECORDS: Final = 100_000
+MAX_JSON_VALUES: Final = 5_000_000
+"""The most JSON values per file, estimated from commas and brackets.
+
+Parsing multiplies their size by up to 30.
+"""
+
+_BLANK: Final = re.compile(r"(?>\s++|(?:#|//)[^\n]*+)*+")
+_XML_DECLARATION: Final = re.compile(r"<\?xml [^>\n]{0,200}\?>")
+_PRETTY_PRINTED: Final = re.compile(r"\{[ \t\r]*\n")
+_RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encoded"})
+
+
+class ScanFormat(StrEnum):
+    """The scan tool that wrote an imported file. The values are the tools' IDs."""
+
+    NMAP = "nmap"
+    NUCLEI = "nuclei"
+    HTTPX = "httpx"
+    NAABU = "naabu"
+    SUBFINDER = "subfinder"
+
+
+@dataclass(frozen=True, slots=True)
+class ScanEntry:
+    """One valid record from an imported scan file, such as an open port, with its normalized host."""
+
+    category: Category
+    host: str
+    record: RawRecord | None
+    """The parsed record, or None if the entry only states that the host is up."""
+    observed_at: datetime | None = None
+    address: str | None = None
+    """For port scanners, the address that was scanned."""
+
+
+@dataclass(slots=True)
+class ScanFile:
+    """The parsed records of a scanner's output file.
+
+    `format` is None if the caller named no format and the file had no records to detect it from.
+    """
+
+    format: ScanFormat | None
+    entries: list[ScanEntry] = field(default_factory=list)
+    domains: set[str] = field(default_factory=set)
+    """The domains that subfinder was given."""
+    _read: int = 0
+    _rejected: Counter[str] = field(default_factory=Counter)
+    _first_lines: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def rejected(self) -> dict[str, int]:
+        """The number of unusable records in the file, grouped by error message.
+
+        Each message starts with the line number at which the error first occurred.
+        """
+        counts: dict[str, int] = {}
+        for reason, count in self._rejected.most_common():
+            where = "Line" if count == 1 else "First on line"
+            add_rejection(counts, f"{where} {self._first_lines[reason]}: {reason}", count)
+        return counts
+
+    @contextmanager
+    def reading(self, line: int) -> Iterator[None]:
+        """Skip the record at `line` of a scan file if the `with` block that parses it finds it invalid.
+
+        The block's `MalformedRecord` error is suppressed and counted in `rejected`. Raises `TooLarge` once
+        the file exceeds `MAX_RECORDS` records.
+        """
+        self._read += 1
+        if self._read > MAX_RECORDS:
+            raise TooLarge(f"The file has more than {MAX_RECORDS} records. Split it into smaller files.")
+        try:
+            yield
+        except MalformedRecord as error:
+            self._rejected[error.reason] += 1
+            self._first_lines.setdefault(error.reason, line)
+
+    def add(self, entry: ScanEntry) -> None:
+        RECORD_PARSERS[entry.category](entry.record)
+        self.entries.append(entry)
+
+
+def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> ScanFile:
+    """Parse nmap XML, or a sequence of JSON objects and arrays of objects with optional comment lines.
+
+    Raises:
+        Invalid: `import.malformed` with the line number, or `import.format` if detection fails.
+        TooLarge: The file has too many records.
+    """
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's redirection
+    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    start = _skip_blank(text, 0)
+    if start == len(text):
+        return ScanFile(scan_format)
+    if scan_format is ScanFormat.NMAP or (scan_format is None and text[start] == "<"):
+        return _read_nmap("\n" * text.count("\n", 0, start) + text[start:])
+    if sum(map(text.count, ",[{")) > MAX_JSON_VALUES:
+        raise TooLarge(f"The file has more than {MAX_JSON_VALUES} JSON values. Split it into smaller files.")
+    file = ScanFile(scan_format or next(filter(None, (_detect(raw) for _, raw in _objects(text))), None))
+    for line, raw in _objects(text):
+        if file.format is None:
+            detail = f"Line {line} is not in a known format. Specify one of: {', '.join(ScanFormat)}."
+            raise Invalid(detail, code="import.format")
+        with file.reading(line):
+            if scan_format is None and (other := _detect(raw)) not in (None, file.format):
+                raise MalformedRecord(
+                    f"The record is from {other}, but the file starts with {file.format} output. Import "
+                    "each tool's output as a separate file."
+                )
+            _read_object(file, Fields.from_raw({k: v for k, v in raw.items() if k not in _RAW_TRAFFIC}))
+    if file.format is ScanFormat.HTTPX:
+        file.entries = list(_separate_pages(file.entries))
+    return file
+
+
+def _malformed(line: int, problem: str) -> Invalid:
+    return Invalid(f"Nothing was imported. Fix line {line}: {problem}", code="import.malformed")
+
+
+def _skip_blank(text: str, position: int) -> int:
+    match = _BLANK.match(text, position)
+    return match.end() if match else position
+
+
+def _objects(text: str) -> Iterator[tuple[int, dict[str, object]]]:
+    """Yield each JSON object in a scan file, with the number of the line on which it starts."""
+    line, counted, position = 1, 0, 0
+    expected, is_in_array = "{[", False
+    while (position := _skip_blank(text, position)) < len(text):
+        line, counted = line + text.count("\n", counted, position), position
+        character = text[position]
+        if character not in expected:
+            hint = "" if is_in_array else " Use the program's JSON output, or XML for nmap."
+            raise _malformed(
+                line,
+                "The file is not valid JSON. "
+                f"Expected {' or '.join(map(repr, expected))}, not {character!r}.{hint}",
+            )
+        if character == "{":
+            raw, position = _decode_object(text, position, line)
+            yield line, raw
+            expected = ",]" if is_in_array else "{["
+        else:
+            position, is_in_array = position + 1, character != "]"
+            expected = {"[": "{]", ",": "{", "]": "{["}[character]
+            if character == "[" and text[position : position + 1].isalpha():
+                raise _malformed(
+                    line,
+                    "The file contains log or text output instead of JSON. Import the scan tool's JSON "
+                    "output.",
+                )
+    if is_in_array:
+        raise _malformed(line, "The JSON array is not closed. The file may be truncated.")
+
+
+def _decode_object(text: str, position: int, line: int) -> tuple[dict[str, object], int]:
+    try:
+        return json.JSONDecoder().raw_decode(text, position)
+    except json.JSONDecodeError as error:
+        # In JSON Lines, the decoder may only notice a truncated record on the following line.
+        line = error.lineno if _PRETTY_PRINTED.match(text, position) else line
+        raise _malformed(line, f"The JSON is malformed: {error.msg.removesuffix(' at')}.") from error
+    except (ValueError, RecursionError) as error:
+        raise _malformed(line, "The JSON is nested too deeply or has an oversized number.") from error
+
+
+def _detect(raw: Mapping[str, object]) -> ScanFormat | None:
+    keys = raw.keys()
+    if keys & {"template-id", "templateID", "template_id", "template"}:
+        return ScanFormat.NUCLEI
+    if "url" in keys and keys & {"status_code", "status-code", "failed"}:
+        return ScanFormat.HTTPX
+    if "port" in keys and keys & {"ip", "host"} and "url" not in keys:
+        return ScanFormat.NAABU
+    if "host" in keys and (keys & {"source", "sources"} or keys <= {"host", "input", "ip"}):
+        return ScanFormat.SUBFINDER
+    return None
+
+
+def _read_object(file: ScanFile, fields: Fields) -> None:
+    time = fields.time_or_none("timestamp")
+    time = time if time and time.year > 1970 else None  # Go writes an unset time as the year 1.
+    match file.format:
+        case ScanFormat.NUCLEI:
+            if (record := nuclei.read_finding(fields)) is None:
+                raise MalformedRecord(
+                    "The nuclei record is not a finding. It contains either scan statistics or the result "
+                    "of a check that found nothing."
+                )
+            host = parse_finding_record(record).host
+            file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
+        case ScanFormat.HTTPX:
+            if (record := httpx.read_response(fields)) is None:
+                raise MalformedRecord(
+                    "The httpx record describes a request that got no response, so there is nothing to "
+                    "import."
+                )
+            file.add(ScanEntry(Category.HTTP_PROBE, fields.url("url").host, record, time))
+        case ScanFormat.NAABU:
+            record = naabu.read_port(fields)
+            address = str(record["address"])
+            host = _name_or_none(text_or_none(fields, "host")) or address
+            file.add(ScanEntry(Category.PORTS_SCANNER, host, record, time, address))
+        case _:
+            # Addresses are left out: they may be outdated, and later scans would connect to them.
+            host = fields.domain("host")
+            file.entries.append(ScanEntry(Category.SUBDOMAINS, host, {"name": host}, time))
+            if (domain := _name_or_none(text_or_none(fields, "input"))) and is_under(host, domain):
+                file.domains.add(domain)
+
+
+def _name_or_none(text: str | None) -> str | None:
+    with suppress(MalformedHost):
+        return normalize_name(text or "", underscores=True)
+    return None
+
+
+def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
+    """Keep one imported HTTP response per web service. Turn the other responses into URL records.
+
+    Runlane stores only one response for each scheme, host and port. For example, given responses for `/` and
+    `/login`, the one with the shorter URL is kept, and `/login` becomes a discovered URL.
+    """
+    shortest: dict[str, str] = {}
+    responses = [(str(entry.record["url"]), entry.record, entry) for entry in entries if entry.record]
+    for url, record, entry in sorted(responses, key=lambda response: len(response[0])):
+        if shortest.setdefault(parse_url(url).origin, url) == url:
+            yield entry
+        else:
+            page = {name: record[name] for name in ("url", "status", "content_type")}
+            yield replace(
+                entry, category=Category.URL_DISCOVERY, record=page | {"depth": 0, "source": "start"}
+            )
+
+
+def _read_nmap(text: str) -> ScanFile:
+    file = ScanFile(ScanFormat.NMAP)
+
+    def on_element(element: Element, ancestors: Sequence[Element]) -> None:
+        if element.tag in {"port", "hostscript"} and len(ancestors) > 1:
+            _read_nmap_results(file, parser.line, element, ancestors[1], ancestors[0])
+        elif element.tag == "script" and ancestors[-1].tag in {"prescript", "postscript"}:
+            with file.reading(parser.line):
+                raise MalformedRecord(f"The output of the script {element.get('id')!s:.60} names no host.")
+        elif element.tag == "os" and element.find("osmatch") is not None:
+            with file.reading(parser.line):
+                raise MalformedRecord("Guesses of the operating system are not imported.")
+        elif element.tag == "host" and ancestors and _has_responded(element):
+            with suppress(MalformedRecord):  # Its ports have been rejected with this reason.
+                file.entries.append(_read_nmap_host(element, ancestors[0]))
+
+    parser = nmap_xml.ElementParser(on_element)
+    try:
+        # The declaration is removed because XML allows no comment before it.
+        parser.feed(_XML_DECLARATION.sub("", text, count=1), is_final=True)
+    except MalformedRecord as error:
+        raise _malformed(parser.line, error.reason) from error
+    return file
+
+
+def _has_responded(host: Element) -> bool:
+    """Return whether a `<host>` in nmap's XML really responded to the scan.
+
+    Its status alone does not tell: with `-Pn`, nmap reports every address as up, with the reason `user-set`.
+    """
+    status = host.find("status[@state='up']")
+    return status is not None and status.get("reason") != "user-set"
+
+
+def _read_nmap_host(host: Element, root: Element) -> ScanEntry:
+    address = nmap_xml.read_address(host)
+    # Reverse DNS names are ignored, because the owner of an address can claim any name.
+    name = _name_or_none(nmap_xml.attribute(host, "hostnames/hostname[@type='user']", "name"))
+    seconds = host.get("endtime") or root.get("start") or ""
+    time = datetime.fromtimestamp(int(seconds), UTC) if re.fullmatch("[0-9]{9,10}", seconds) else None
+    return ScanEntry(Category.PORTS_SCANNER, name or address, None, time, address)
+
+
+def _read_nmap_results(file: ScanFile, line: int, element: Element, host: Element, root: Element) -> None:
+    is_port = element.tag == "port"
+    if is_port:
+        with file.reading(line):
+            if (state := nmap_xml.attribute(element, "state", "state")) != "open":
+                raise MalformedRecord(
+                    f"Only open ports are imported, but this port's state is {state!s:.20}."
+                )
+            entry = _read_nmap_host(host, root)
+            file.add(replace(entry, record=nmap_xml.read_port(element, str(entry.address))))
+    for script in element.iterfind("script[@id!='banner']"):  # The banner is part of the port's record.
+        findings: list[RawRecord] = []
+        with file.reading(line):
+            entry = _read_nmap_host(host, root)
+            target = _find_script_target(entry.host, script, element, host)
+            findings = list(read_findings(script, target)) or [read_other_output(script, target)]
+        for finding in findings:
+            with file.reading(line):
+                file.add(replace(entry, category=Category.VULNERABILITIES, record=finding))
+
+
+def _find_script_target(name: str, script: Element, parent: Element, host: Element) -> ScriptTarget:
+    if parent.tag == "port":
+        port, service = nmap_xml.read_port_number(parent), nmap_xml.attribute(parent, "service", "name") or ""
+        is_tls = nmap_xml.attribute(parent, "service", "tunnel") == "ssl" or service.startswith("https")
+        return ScriptTarget(name, port["port"], port["protocol"], is_tls)
+    # nmap lists SMB scripts under the host. They use the first of these ports that is open.
+    for number in (445, 139) if script.get("id", "").startswith("smb") else ():
+        if host.find(f"ports/port[@portid='{number}']/state[@state='open']") is not None:
+            return ScriptTarget(name, number)
+    return ScriptTarget(name)

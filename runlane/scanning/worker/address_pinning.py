@@ -1,0 +1,98 @@
+"""Validation and DNS resolution of a job's target before it is passed to an external program."""
+
+from dataclasses import dataclass, replace
+
+from runlane.scanning.probes.egress import Egress
+from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions
+from runlane.scanning.probes.resolver import DnsLookupError, DnsTimeout
+from runlane.scanning.protocol import ClaimedJob
+from runlane.scanning.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
+from runlane.scanning.tools.adapters.options import ToolOptions
+from runlane.scanning.tools.exclusions import read_denied
+from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.targets import TargetKind
+
+
+@dataclass(frozen=True, slots=True)
+class EarlyOutcome:
+    """The outcome of a job that ends before its scan tool starts, such as a job for an excluded host."""
+
+    outcome: Outcome
+    error: str
+    reason: JobReason | None = None
+    complete: bool = True
+    """False if the empty result of a completed job proves nothing."""
+
+
+async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
+    """Resolve a job's host, choose one permitted IP address to scan, and return the job with that address.
+
+    Returns an `EarlyOutcome` instead if the scan should not start. For example, a forbidden address skips the
+    job, an unknown host completes it without records, and a DNS timeout fails it with a retryable error.
+    """
+    if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
+        return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
+    if adapter.public_domains_only and options.is_bound:
+        return EarlyOutcome(
+            Outcome.SKIPPED,
+            "The tool was not run, because it would send internal host names to third parties.",
+        )
+    try:
+        tool_job = read_job(job.job_id, job.target)
+        options = apply_job_options(options, job)
+        egress = create_egress(options)
+        egress.check_exclusions(tool_job.host, tool_job.port)
+        if reason := adapter.skip_reason(tool_job, options):
+            return EarlyOutcome(Outcome.SKIPPED, reason)
+        if not adapter.needs_address:
+            return tool_job
+        if tool_job.address is not None:
+            return replace(tool_job, address=egress.check_address(tool_job.address))
+        addresses = await egress.resolve(tool_job.host)
+    except EgressDenied as error:
+        return EarlyOutcome(Outcome.SKIPPED, str(error))
+    except (BadTarget, BadInput) as error:
+        return EarlyOutcome(Outcome.FATAL, str(error))
+    except DnsTimeout as error:
+        return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
+    except DnsLookupError as error:
+        return EarlyOutcome(Outcome.COMPLETED, str(error), JobReason.UNRESOLVED, complete=False)
+    if not addresses:
+        return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.", JobReason.UNRESOLVED)
+    address = await egress.choose_address(addresses, tool_job.port)
+    others = tuple(each for each in addresses if each != address)
+    return replace(tool_job, address=address, other_addresses=others)
+
+
+def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
+    """Return a copy of a batch's tool options with one job's scan exclusions and rate limit added.
+
+    Raises:
+        BadInput: The job's exclusions are invalid.
+    """
+    try:
+        deny = (*options.deny, *read_denied(job.target.get("deny")))
+        return replace(options, deny=deny, rate_per_s=get_job_rate(job))
+    except ValueError as error:
+        raise BadInput(f"The job's list of scan exclusions (`target.deny`) is invalid: {error}") from error
+
+
+def get_job_rate(job: ClaimedJob) -> int | None:
+    """Return the job's rate limit per second, or None if it has none."""
+    rate = job.target.get("rate_per_s")
+    return rate if isinstance(rate, int) and rate > 0 else None
+
+
+def create_egress(options: ToolOptions) -> Egress:
+    resolver = parse_resolver(options.resolver)
+    return Egress(
+        ProbeOptions(1, allow=options.allow, deny=options.deny, resolver=resolver, is_bound=options.is_bound)
+    )
+
+
+def parse_resolver(value: str | None) -> tuple[str, int] | None:
+    """Split a DNS server's `address:port` into `(address, port)`. Return None if `value` is None."""
+    if value is None:
+        return None
+    host, _, port = value.rpartition(":")
+    return host.removeprefix("[").removesuffix("]"), int(port)

@@ -1,0 +1,97 @@
+"""A scan worker's heartbeats to the API, and the stream on which it receives control messages.
+
+If a job's cancellation message is lost, the response to the next heartbeat cancels the job.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+import structlog
+
+from runlane.core.errors import Unavailable
+from runlane.scanning.protocol import HeartbeatRequest
+from runlane.scanning.worker.activity import ActiveBatches
+from runlane.scanning.worker.client import WorkerApi, new_backoff
+from runlane.scanning.worker.credentials import TokenRotator
+from runlane.scanning.worker.tails import TailBuffers
+from runlane.telemetry import health
+
+log = structlog.get_logger(__name__)
+
+_MAX_RECONNECT_DELAY: Final = timedelta(seconds=1)
+"""The longest delay before reconnecting. It must be shorter than the API waits for a disconnected worker."""
+
+
+@dataclass(frozen=True, slots=True)
+class ControlChannel:
+    """The worker's heartbeat loop and its stream of control messages from the API.
+
+    Both run until cancelled, or raise `Refused` if the worker is replaced or revoked.
+    """
+
+    api: WorkerApi
+    batches: ActiveBatches
+    tails: TailBuffers
+    rotator: TokenRotator
+    slots: int
+    """Concurrent batches across all toolsets."""
+    drain: asyncio.Event
+    """Set by the API or a signal to shut the worker down."""
+    restart_polling: Callable[[Sequence[str]], None]
+    """Restarts polling for the given toolsets."""
+
+    async def follow_stream(self) -> None:
+        """Receive and handle the API's control messages, such as job cancellations, reconnecting as needed.
+
+        The API also takes the open connection as a sign that this worker is online.
+        """
+        backoff = new_backoff(_MAX_RECONNECT_DELAY)
+        while True:
+            try:
+                async for message in self.api.stream():
+                    backoff.reset()
+                    self._handle_message(message)
+                log.info("control_stream_ended")
+            except Unavailable as error:
+                log.warning("control_stream_broken", detail=error.detail)
+            await asyncio.sleep(backoff.next().total_seconds())
+
+    async def heartbeat_forever(self, interval_s: float) -> None:
+        while True:
+            try:
+                await self.send_heartbeat()
+            except Unavailable as error:
+                log.warning("heartbeat_failed", detail=error.detail)
+            await asyncio.sleep(interval_s)
+
+    async def send_heartbeat(self) -> None:
+        """Send a heartbeat and cancel the jobs that this worker no longer owns."""
+        free = max(0, self.slots - len(self.batches.executions))
+        request = HeartbeatRequest(free, self.drain.is_set(), self.batches.running())
+        response = await self.api.heartbeat(request)
+        health.report_progress("heartbeat")
+        for job in response.cancels:
+            self.batches.cancel_job(job.job_id, job.attempt)
+        if response.must_rotate:
+            await self.rotator.rotate()
+
+    def _handle_message(self, message: Mapping[str, object]) -> None:
+        match message:
+            case {"cancel_jobs": list(jobs)}:
+                for job in jobs:
+                    match job:
+                        case [str(job_id), int(attempt)]:
+                            self.batches.cancel_job(job_id, attempt)
+            case {"cancel_run": str(run_id)}:
+                self.batches.cancel_run(run_id)
+            case {"renew_polls": list(toolsets)}:
+                self.restart_polling([str(toolset) for toolset in toolsets])
+            case {"drain": True}:
+                self.drain.set()
+            case {"tail": str(job_id), "attempt": int(attempt), "new": bool(is_new)}:
+                self.tails.subscribe(job_id, attempt, is_new=is_new)
+            case _:
+                pass  # Ignore hello, ping and messages from a newer API.

@@ -1,0 +1,105 @@
+"""The choice of how this host runs a job's tool: as a probe, a program or a container."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias
+
+from runlane.core.errors import Defect, Invalid
+from runlane.scanning.protocol import ClaimedBatch
+from runlane.scanning.tools import TOOLS, Tool, Toolset
+from runlane.scanning.tools.adapters import ADAPTERS, PROGRAMS
+from runlane.scanning.tools.adapters.adapter import Adapter, PerBatch, PerJob
+from runlane.scanning.tools.connectors import read_manifest
+from runlane.scanning.worker.batch import BatchSpec, ProbeBatch, ToolBatch
+from runlane.scanning.worker.browser_batch import BrowserBatch
+from runlane.scanning.worker.containers.host import ContainerHost, short_digest
+from runlane.scanning.worker.containers.job import ContainerRunner
+from runlane.scanning.worker.program_batches import PerJobBatch, SharedProcessBatch
+from runlane.scanning.worker.programs import ProgramHost, ProgramRunner
+
+BatchFactory: TypeAlias = Callable[[BatchSpec, Callable[[], None]], ToolBatch]
+
+
+@dataclass(frozen=True, slots=True)
+class AvailableTool:
+    tool: Tool
+    version: str
+    create_batch: BatchFactory
+    """Creates a batch from its spec and an `on_finished` callback."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnavailableTool:
+    """A scan tool that this host cannot run. The worker rejects its jobs, which does not count as a retry."""
+
+    reason: str
+
+
+def resolve_tool(
+    programs: ProgramHost, containers: ContainerHost | None, claimed: ClaimedBatch
+) -> AvailableTool | UnavailableTool:
+    """Decide how this host runs the tool of a claimed batch, or report why it cannot.
+
+    For a connector, this validates the manifest that the API sent and checks that this host allows its image.
+    """
+    if claimed.connector is not None:
+        return _resolve_connector(containers, claimed)
+    tool = TOOLS.get(claimed.tool_id)
+    if tool is None:
+        return UnavailableTool(f"Tool {claimed.tool_id} is unknown to this worker.")
+    if tool.name in PROGRAMS and tool.name not in programs.versions:
+        return UnavailableTool(f"Tool {tool.name} is not installed on this host.")
+    if tool.toolset is Toolset.BROWSER:
+        return AvailableTool(tool, programs.versions[tool.name], partial(BrowserBatch, programs))
+    adapter = ADAPTERS.get(tool.name)
+    if adapter is None:
+        return AvailableTool(
+            tool, tool.version, lambda spec, on_finished: ProbeBatch(programs.launcher, spec, on_finished)
+        )
+    return AvailableTool(tool, programs.versions[tool.name], partial(create_program_batch, programs, adapter))
+
+
+def create_program_batch(
+    host: ProgramHost, adapter: Adapter, spec: BatchSpec, on_finished: Callable[[], None] = lambda: None
+) -> PerJobBatch | SharedProcessBatch:
+    match adapter.execution:
+        case PerJob() as mode:
+            runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
+            return PerJobBatch(runner, spec, adapter, mode, on_finished)
+        case PerBatch() as mode:
+            return SharedProcessBatch(host, spec, adapter, mode, on_finished)
+
+
+def _resolve_connector(
+    containers: ContainerHost | None, claimed: ClaimedBatch
+) -> AvailableTool | UnavailableTool:
+    if containers is None:
+        return UnavailableTool(
+            "This worker cannot run tools in containers. It needs a container engine and "
+            "RUNLANE_CONTAINER_ALLOWED_IMAGES."
+        )
+    try:
+        manifest = read_manifest(claimed.connector)
+    except Invalid as error:
+        return UnavailableTool(f"{error.detail}: {error.fields}")
+    # Workspace connectors have a suffix, because several workspaces may use the same slug.
+    if claimed.tool_id != manifest.slug and not claimed.tool_id.startswith(f"{manifest.slug}_"):
+        return UnavailableTool(f"The manifest of {manifest.slug} does not match tool {claimed.tool_id}.")
+    if manifest.digest not in containers.settings.allowed_digests:
+        return UnavailableTool(
+            f"Image {short_digest(manifest.digest)} of {manifest.slug} is not allowed on this host."
+        )
+    adapter = manifest.adapter()
+    mode = adapter.execution
+    if not isinstance(mode, PerJob):
+        raise Defect(
+            f"Internal error: the connector '{manifest.slug}' is set up to run several jobs in one "
+            "container, which is not supported."
+        )
+
+    def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
+        runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)
+        return PerJobBatch(runner, spec, adapter, mode, on_finished)
+
+    return AvailableTool(manifest.tool(), manifest.version, create_batch)

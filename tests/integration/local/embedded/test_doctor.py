@@ -1,0 +1,191 @@
+"""`runlane doctor` against healthy and misconfigured servers."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+
+import pytest
+import redis.asyncio
+from temporalio.client import Client
+from temporalio.service import RPCError
+
+from runlane.core.errors import Unavailable
+from runlane.local.doctor.checks import run_checks
+from runlane.local.doctor.results import CheckLevel, CheckResult, worst_level
+from runlane.local.doctor.servers import check_postgres, check_redis, check_s3
+from runlane.local.doctor.temporal import check_temporal
+from runlane.local.embedded.processes import ProcessSpec
+from runlane.local.embedded.services import check_listening
+from runlane.local.embedded.supervisor import Stack
+from runlane.maintenance import migrate
+from runlane.settings import Settings
+from tests.support.servers.sources import stack_environment, temporal_cli
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+BLOCKER = """
+import sys
+sys.modules["psutil"] = None
+import runlane.local.doctor.checks
+"""
+Configure = Callable[..., Settings]
+
+
+@pytest.fixture(scope="module")
+async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
+    """A stack with the newest schema."""
+    env = stack_environment()
+    async with Stack.open(tmp_path_factory.mktemp("doctor"), env, guarded=True) as running:
+        await migrate.upgrade(running.urls.database_owner)
+        yield running
+
+
+@pytest.fixture
+def configure(stack: Stack) -> Iterator[Configure]:
+    """Provide a factory of the stack's settings with environment overrides."""
+    with pytest.MonkeyPatch.context() as patch:
+
+        def make(**changes: str) -> Settings:
+            for name, value in (stack.environment() | changes).items():
+                patch.setenv(name, value)
+            return Settings.load()
+
+        yield make
+
+
+async def test_fresh_stack_is_healthy(configure: Configure) -> None:
+    checks = await run_checks(configure())
+
+    # The first core worker creates the sweep schedules.
+    assert [check.name for check in checks if check.level is not CheckLevel.OK] == ["sweeps"]
+    assert {"schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
+
+
+async def test_doctor_leaves_no_workflow_and_no_object_behind(stack: Stack, configure: Configure) -> None:
+    settings = configure()
+    await run_checks(settings)
+
+    repeated = await asyncio.gather(check_s3(settings), check_temporal(settings))
+
+    assert worst_level([check for group in repeated for check in group]) is CheckLevel.OK
+    assert not list((stack.folder / "s3" / "data").rglob("doctor/*"))
+
+
+async def test_extra_checks_come_last(configure: Configure) -> None:
+    async def invariants(settings: Settings) -> list[CheckResult]:
+        return [CheckResult("invariants", CheckLevel.WARN, settings.temporal_namespace)]
+
+    checks = await run_checks(configure(), [invariants])
+
+    assert checks[-1] == CheckResult("invariants", CheckLevel.WARN, "default")
+    assert worst_level(checks) is CheckLevel.WARN
+
+
+async def test_outdated_schema_suggests_migration(stack: Stack, configure: Configure) -> None:
+    assert stack.database_admin is not None
+    empty = stack.database_admin
+
+    checks = await check_postgres(configure(RUNLANE_DATABASE_URL=empty))
+
+    assert _by_name(checks)["schema"].level is CheckLevel.FAIL
+    assert "runlane admin migrate" in _by_name(checks)["schema"].detail
+
+
+async def test_swapped_database_roles_are_found(stack: Stack, configure: Configure) -> None:
+    urls = stack.urls
+    swapped = configure(
+        RUNLANE_DATABASE_API_URL=urls.database_system, RUNLANE_DATABASE_SYSTEM_URL=urls.database_api
+    )
+
+    checks = _by_name(await check_postgres(swapped))
+
+    assert "must not bypass row-level security" in checks["postgres as runlane_api"].detail
+    assert "must bypass row-level security" in checks["postgres as runlane_system"].detail
+
+
+async def test_a_redis_that_may_evict_events_fails(stack: Stack, configure: Configure) -> None:
+    async with redis.asyncio.Redis.from_url(stack.urls.redis) as client:
+        await client.config_set("maxmemory-policy", "allkeys-lru")
+        try:
+            checks = await check_redis(configure())
+        finally:
+            await client.config_set("maxmemory-policy", "noeviction")
+
+    assert [(check.name, check.level) for check in checks] == [("redis memory", CheckLevel.FAIL)]
+
+
+async def test_wrong_s3_keys_are_reported(configure: Configure) -> None:
+    checks = await check_s3(configure(RUNLANE_S3_SECRET_KEY="x" * 40))
+
+    assert checks[0].level is CheckLevel.FAIL
+
+
+async def test_unreachable_servers_are_reported_without_raising(configure: Configure) -> None:
+    nowhere = "127.0.0.1:1"
+    broken = configure(
+        RUNLANE_DATABASE_URL="",
+        RUNLANE_DATABASE_API_URL=f"postgresql://x:y@{nowhere}/z",
+        RUNLANE_REDIS_URL=f"redis://{nowhere}",
+        RUNLANE_S3_ENDPOINT=f"http://{nowhere}",
+        RUNLANE_TEMPORAL_ADDRESS=nowhere,
+        RUNLANE_KEY_PEPPER="short",
+    )
+
+    failed = {check.name for check in await run_checks(broken) if check.level is CheckLevel.FAIL}
+
+    assert failed == {"key pepper", "postgres as owner", "postgres as runlane_api", "redis", "s3", "temporal"}
+
+
+async def test_misspelled_setting_is_reported(configure: Configure) -> None:
+    checks = await run_checks(configure(RUNLANE_REDIS_ULR="redis://x"))
+
+    assert "RUNLANE_REDIS_ULR" in _by_name(checks)["settings"].detail
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_default_temporal_settings_are_reported(
+    stack: Stack, configure: Configure, partitions: int
+) -> None:
+    async with _plain_temporal(stack, partitions) as address:
+        checks = _by_name(await check_temporal(configure(RUNLANE_TEMPORAL_ADDRESS=address)))
+
+    levels = {name: check.level for name, check in checks.items()}
+    assert levels["temporal worker_commands"] is CheckLevel.WARN
+    assert levels["temporal fairness"] is CheckLevel.WARN
+    assert levels["temporal partitions"] is (CheckLevel.WARN if partitions > 1 else CheckLevel.OK)
+    assert levels["temporal search attributes"] is CheckLevel.FAIL
+
+
+async def test_doctor_imports_without_embedded_extra() -> None:
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", BLOCKER)
+
+    assert await process.wait() == 0
+
+
+@asynccontextmanager
+async def _plain_temporal(stack: Stack, partitions: int) -> AsyncIterator[str]:
+    name = f"plain-temporal-{partitions}"
+    address = f"127.0.0.1:{stack.port(name)}"
+    argv = [str(temporal_cli()), "server", "start-dev", "--headless", "--ip", "127.0.0.1"]
+    for kind in ("Read", "Write"):
+        argv += ["--dynamic-config-value", f"matching.numTaskqueue{kind}Partitions={partitions}"]
+    argv += ["--port", str(stack.port(name))]
+
+    async def ready() -> None:
+        await check_listening(stack.port(name))
+        try:
+            client = await Client.connect(address)
+            await client.count_workflows()
+        except (RPCError, RuntimeError) as err:  # The port can be open briefly before the server is ready.
+            raise Unavailable(str(err)) from err
+
+    await stack.start_process(ProcessSpec(name, tuple(argv), ready=ready))
+    try:
+        yield address
+    finally:
+        await stack.stop_process(name)
+
+
+def _by_name(checks: list[CheckResult]) -> dict[str, CheckResult]:
+    return {check.name: check for check in checks}

@@ -1,0 +1,214 @@
+"""Port scans are shared by an address's names, split by port range, and inform the later steps."""
+
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from runlane.db.connection import Record
+from runlane.inventory import ports as port_merge
+from runlane.inventory.queries import InventoryFilter
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs import admission, port_jobs
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.reports.model import build_report
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.portlists import parse_ports
+from tests.support.registry.merge_harness import MergeHarness
+
+pytestmark = pytest.mark.integration
+
+ADDRESS = "127.7.0.3"
+WEB = {"address": ADDRESS, "port": 443, "protocol": "tcp", "service": "http", "tls": True}
+SERVICES = """
+SELECT a.value, s.* FROM asset_services s JOIN assets a ON a.id = s.asset_id
+WHERE s.workspace_id = $1 AND s.closed_at IS NULL ORDER BY 1, s.port
+"""
+
+
+async def admit(site: MergeHarness, step: str) -> list[Record]:
+    async with site.pool.acquire() as conn, conn.transaction():
+        await admission.open_step(conn, site.run_id, step)
+        while not (await admission.admit_chunk(conn, site.run_id, step)).is_done:
+            pass
+    jobs = await site.rows("SELECT * FROM jobs WHERE workspace_id = $1 AND step_id = $2 ORDER BY id", step)
+    return [job for job in jobs if job["spec"]["address"]]
+
+
+async def start(site: MergeHarness, **config: object) -> list[Record]:
+    """Start a run over all targets, and return its port scans of known addresses."""
+    later = {tool: {"run": tool, "needs": ["ports"]} for tool in ("webprobe", "httpx", "netcheck")}
+    definition = parse_definition(
+        {"name": "t", "jobs": {"ports": {"run": "portprobe", "config": config}, **later}}
+    )
+    targets = [row[0] for row in await site.rows("SELECT id FROM targets WHERE workspace_id = $1")]
+    async with site.pool.acquire() as conn, conn.transaction():
+        site.run_id = (await start_run(conn, StartRun(site.workspace_id, definition, targets, "t"))).run_id
+    return await admit(site, "ports")
+
+
+async def finish(site: MergeHarness, job: Record, *records: object, **changes: Any) -> None:
+    result = site.job(
+        Category.PORTS_SCANNER, *records, job_id=job["id"], target_id=job["target_id"], **changes
+    )
+    assert (await site.merge(Category.PORTS_SCANNER, result)).summaries[job["id"]].new == len(records)
+
+
+async def add_domain(site: MergeHarness, domain: str) -> UUID:
+    site.target_id = await site.add_target("domain", domain)
+    await site.add_asset(f"www.{domain}", ADDRESS)
+    return site.target_id
+
+
+async def test_names_of_one_address_share_its_scan(
+    merge_harness: MergeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "CHUNK_SIZE", 4)
+    for number in range(9):
+        await merge_harness.add_asset(f"n{number}.lab.test", ADDRESS)
+    await add_domain(merge_harness, "other.test")
+    await merge_harness.add_asset("apart.other.test", "127.7.0.4")
+
+    shared, _ = await start(merge_harness)
+    await finish(merge_harness, shared, WEB)
+
+    assert len(await merge_harness.rows(SERVICES)) == len(await admit(merge_harness, "webprobe")) == 11
+    for minute in (1, 2):
+        await finish(merge_harness, shared, minute=minute, coverage={"address": ADDRESS, "ports": "443"})
+    assert await merge_harness.rows(SERVICES) == []
+
+
+@pytest.mark.parametrize(("last_seen", "sharing"), [("tomorrow", [3, 2, 1]), ("yesterday", [1] * 6)])
+async def test_aliases_seen_in_the_run_share_the_scan_of_their_canonical_name(
+    merge_harness: MergeHarness, last_seen: str, sharing: list[int]
+) -> None:
+    aliases = {
+        "a": "app.lab.test.",
+        "b": "A.lab.test",
+        "c": "cdn.test.",
+        "d": "cdn.test.",
+        "e": "e.lab.test.",
+    }
+    for label, name in aliases.items():
+        await merge_harness.pool.execute(
+            "UPDATE assets SET addresses = '{}', records = $2, last_seen = $3::text::date WHERE id = $1",
+            await merge_harness.add_asset(f"{label}.lab.test", ADDRESS),
+            {"CNAME": [name]},
+            last_seen,
+        )
+
+    await start(merge_harness)
+
+    jobs = await merge_harness.rows(
+        "SELECT * FROM jobs WHERE workspace_id = $1 AND spec ->> 'host' <> 'lab.test' ORDER BY id"
+    )
+    assert [1 + len(job["spec"].get("shared_with", ())) for job in jobs] == sharing
+    for job in jobs:
+        await finish(merge_harness, job, WEB, asset_id=job["asset_id"])
+    assert len(await merge_harness.rows(SERVICES)) == 6
+
+
+async def test_certificate_and_its_names_reach_only_the_hosts_that_they_belong_to(
+    merge_harness: MergeHarness,
+) -> None:
+    for domain in ("one.test", "two.test"):
+        await add_domain(merge_harness, domain)
+    secure = WEB | {"certificate": {"san": ["*.one.test", "mail.one.test"]}}
+
+    (job,) = await start(merge_harness)
+    await finish(merge_harness, job, secure, secure | {"port": 993, "service": "imap"})
+
+    with_certificate = [
+        (row["value"], row["port"]) for row in await merge_harness.rows(SERVICES) if row["tls"]
+    ]
+    assert with_certificate == [("app.lab.test", 443), ("app.lab.test", 993), ("www.one.test", 993)]
+    assert await merge_harness.pool.fetchval("SELECT count(*) FROM assets WHERE value LIKE 'mail.%'") == 1
+
+
+@pytest.mark.parametrize(
+    ("policy", "statuses"),
+    [
+        (
+            "exclusions (workspace_id, kind, value) SELECT workspace_id, 'host', 'app.lab.test'",
+            ["skipped", "pending"],
+        ),
+        (
+            "exclusions (workspace_id, kind, value) SELECT workspace_id, 'host', 'www.b.test'",
+            ["pending", "skipped"],
+        ),
+        (
+            "exclusions (workspace_id, target_id, kind, value) SELECT workspace_id, id, 'port', '22'",
+            ["pending"] * 2,
+        ),
+        ("rates (workspace_id, target_id, per_second) SELECT workspace_id, id, 50", ["pending"] * 2),
+        (
+            "blackout_windows (workspace_id, tag, starts_at, ends_at) "
+            "SELECT workspace_id, 'shop', now(), now() + interval '1 day'",
+            ["pending"] * 2,
+        ),
+    ],
+)
+async def test_name_with_its_own_policy_shares_no_scan(
+    merge_harness: MergeHarness, policy: str, statuses: list[str]
+) -> None:
+    target_id = await add_domain(merge_harness, "b.test")
+    await merge_harness.pool.execute("UPDATE targets SET tags = '{shop}' WHERE id = $1", target_id)
+    await merge_harness.pool.execute(f"INSERT INTO {policy} FROM targets WHERE id = $1", target_id)
+
+    jobs = await start(merge_harness)
+
+    assert [job["status"] for job in jobs] == statuses
+    assert not any("shared_with" in job["spec"] for job in jobs)
+
+
+async def test_sharing_is_bounded(merge_harness: MergeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(port_jobs, "MAX_SHARING_TARGETS", 2)
+    monkeypatch.setattr(port_merge, "MAX_COPIED_RECORDS", 1)
+    for domain in ("one.test", "two.test"):
+        await add_domain(merge_harness, domain)
+
+    first, _ = await start(merge_harness)
+
+    with pytest.raises(ValueError, match="too many ports"):
+        await finish(merge_harness, first, WEB, WEB | {"port": 444})
+
+
+async def test_large_range_is_split_into_jobs_that_run_apart(merge_harness: MergeHarness) -> None:
+    jobs = await start(merge_harness, ports="1-65535")
+
+    assert [job["isolated"] for job in jobs] == [True] * 16
+    assert [port for job in jobs for port in parse_ports(job["spec"]["ports"])] == list(range(1, 65_536))
+
+
+@pytest.mark.breaks_invariants  # Jobs are completed without an attempt.
+async def test_silent_range_of_a_responding_host_is_a_warning(merge_harness: MergeHarness) -> None:
+    await merge_harness.add_asset("www.lab.test", ADDRESS)
+    complete = "UPDATE jobs SET status = 'completed', completed_at = now(), reason = $2 WHERE id = $1"
+    for job, reason in zip(await start(merge_harness, ports="1-5000"), (None, "unreachable"), strict=True):
+        await merge_harness.pool.execute(complete, job["id"], reason)
+
+    async with merge_harness.pool.acquire() as conn:
+        report = await build_report(
+            conn, merge_harness.workspace_id, InventoryFilter(run_id=merge_harness.run_id)
+        )
+
+    expected = (
+        f"Some ports did not respond, so they may be filtered or open: app.lab.test and 1 more ({ADDRESS})."
+    )
+    assert expected in report.warnings
+
+
+async def test_later_steps_use_the_identified_protocol(merge_harness: MergeHarness) -> None:
+    redis = WEB | {"port": 1, "service": "redis", "product": "Redis"}
+    await merge_harness.merge(
+        Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, redis | {"port": 2})
+    )
+    (job,) = await start(merge_harness)
+    # An unidentified port below 1024 gets no data.
+    unidentified = [WEB | {"port": port, "service": None} for port in (3, 3003)]
+    await finish(merge_harness, job, redis, *unidentified, WEB)
+
+    for tool in ("webprobe", "httpx"):
+        assert {job["spec"]["port"] for job in await admit(merge_harness, tool)} == {2, 443, 3003}
+    specs = {job["spec"]["port"]: job["spec"] for job in await admit(merge_harness, "netcheck")}
+    assert (specs[1]["service"], specs[1]["products"]) == ("redis", ["Redis"])

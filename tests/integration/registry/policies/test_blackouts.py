@@ -1,0 +1,302 @@
+"""Blackout windows: deferring, releasing and preempting jobs."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+import pytest
+
+from lanes.tasks.backlogs import interrupt_all
+from runlane.bridge.bus.audit import AuditContext
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.inventory.targets.groups import MemberSelection, add_members, create_group, remove_members
+from runlane.registry.jobs import preemption
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
+from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
+from runlane.registry.runs.explain import explain_job
+from tests.support.api_harness import ApiHarness, assert_problem
+from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run
+from tests.support.scanner.scan_host import FakeResult, enroll
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+NOW = datetime.now(UTC)
+OPEN = OneOffPeriod(NOW - timedelta(hours=1), NOW.replace(microsecond=0) + timedelta(days=2))
+
+
+async def add_window(
+    pool: Pool, workspace_id: UUID, target_id: UUID | None = None, when: OneOffPeriod = OPEN
+) -> UUID:
+    async with pool.acquire() as conn, conn.transaction():
+        row = await create_window(
+            conn, NewWindow(workspace_id, when, target_id), AuditContext(name="me", reason="sale")
+        )
+    return row.id
+
+
+async def request_batches(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) -> DispatchResult:
+    """Request batches, as the run's workflow would."""
+    call = DispatchRequest(
+        run_id=run.run_id,
+        workspace_id=workspace_id,
+        workflow_id=names.run_workflow_id(run.run_id),
+        workflow_run_id=OWNER.workflow_run_id,
+        owner=OWNER.workflow_run_id,
+        call_number=number,
+        max_batches={"only": 10},
+    )
+    async with pool.acquire() as conn, conn.transaction():
+        return await next_batches(conn, call)
+
+
+async def test_window_defers_dispatched_jobs_until_deleted(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    host = await enroll(pool, workspace_id)
+    window_id = await add_window(pool, workspace_id)
+
+    assert (await host.claim(run.dispatches[0], "key", 10)).jobs == ()
+    held = await request_batches(pool, workspace_id, run, 1_000_001)
+    reason = await pool.fetchval("SELECT blocked_reason FROM job_histories")
+    async with pool.acquire() as conn:
+        explanation = await explain_job(
+            conn, workspace_id, await pool.fetchval("SELECT min(id::text)::uuid FROM jobs")
+        )
+
+    assert held.dispatches == []
+    assert held.steps[0].is_live
+    assert (held.steps[0].next_due_s or 0) > timedelta(days=1).total_seconds()
+    text = f"blackout until {OPEN.ends_at:%Y-%m-%d %H:%M:%S} UTC: sale"
+    assert (reason, explanation.text) == (text, text)
+
+    async with pool.acquire() as conn, conn.transaction():
+        await delete_window(conn, workspace_id, window_id, AuditContext())
+    again = await request_batches(pool, workspace_id, run, 1_000_002)
+
+    assert sum(batch.size for batch in again.dispatches) == 2
+    assert await pool.fetchval("SELECT blocked_reason FROM job_histories") is None
+    assert len((await host.claim(again.dispatches[0].dispatch_id, "other", 10)).jobs) > 0
+
+
+async def test_window_does_not_affect_other_targets_or_times(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    host = await enroll(pool, workspace_id)
+    await add_window(pool, workspace_id, await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'"))
+    await add_window(pool, workspace_id, when=OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
+
+    response = await host.claim(run.dispatches[0], "key", 10)
+
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
+    assert await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL") == OPEN.ends_at
+
+
+@pytest.mark.parametrize("scope", ["group", "rule", "tag"])
+async def test_group_or_tag_window_defers_matching_jobs_until_deleted(
+    pool: Pool, workspace_id: UUID, scope: str
+) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    host = await enroll(pool, workspace_id)
+    await pool.execute("UPDATE targets SET tags = '{shop,eu}' WHERE value = 'a.test'")
+    async with pool.acquire() as conn, conn.transaction():
+        tags = ["shop", "eu"] if scope == "rule" else []
+        group = await create_group(conn, workspace_id, "shops", tags)
+        if scope == "group":
+            members = MemberSelection(values=["a.test"])
+            await add_members(conn, workspace_id, group.id, members)
+        request = NewWindow(
+            workspace_id,
+            OPEN,
+            group=None if scope == "tag" else "shops",
+            tag="shop" if scope == "tag" else None,
+        )
+        row = await create_window(conn, request, AuditContext(name="me"))
+
+    response = await host.claim(run.dispatches[0], "key", 10)
+    held = await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL")
+    async with pool.acquire() as conn, conn.transaction():
+        await delete_window(conn, workspace_id, row.id, AuditContext())
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
+
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
+    assert held == OPEN.ends_at
+    assert sum(batch.size for batch in again.dispatches) == 1
+
+
+async def test_network_window_defers_its_jobs_until_deleted(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    await pool.execute(
+        """WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'site') RETURNING id),
+                t AS (UPDATE targets SET network_id = n.id FROM n WHERE value = 'a.test' RETURNING targets.id)
+           UPDATE jobs SET network_id = n.id FROM n, t WHERE target_id = t.id""",
+        workspace_id,
+    )
+    async with pool.acquire() as conn, conn.transaction():
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, network="site"), AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
+    held = await pool.fetch("SELECT network_id IS NOT NULL FROM jobs WHERE due_at = $1", OPEN.ends_at)
+    async with pool.acquire() as conn, conn.transaction():
+        await delete_window(conn, workspace_id, row.id, AuditContext())
+
+    assert [tuple(item) for item in held] == [(True,)]
+    assert await pool.fetchval("SELECT count(*) FROM jobs WHERE due_at > clock_timestamp()") == 0
+
+
+async def test_job_deferred_during_window_deletion_is_released(pool: Pool, workspace_id: UUID) -> None:
+    """The deletion must wait for the uncommitted deferral, or it would miss the job."""
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    window_id = await add_window(pool, workspace_id)
+
+    async def remove() -> None:
+        async with pool.acquire() as conn, conn.transaction():
+            await delete_window(conn, workspace_id, window_id, AuditContext())
+
+    async with pool.acquire() as conn, conn.transaction():
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
+        removing = asyncio.create_task(remove())
+        await until(lambda: removing.done() or has_lock_waiter(pool))
+    await removing
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
+
+    assert sum(batch.size for batch in again.dispatches) == 2
+
+
+async def has_lock_waiter(pool: Pool) -> bool:
+    """Return whether any session is waiting for a lock."""
+    return bool(
+        await pool.fetchval(
+            "SELECT count(*) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+    )
+
+
+async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    members = MemberSelection(values=["a.test", "b.test"])
+    async with pool.acquire() as conn, conn.transaction():
+        group_id = (await create_group(conn, workspace_id, "shops", [])).id
+        await add_members(conn, workspace_id, group_id, members)
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
+
+    async with pool.acquire() as conn, conn.transaction():
+        await remove_members(conn, workspace_id, group_id, members)
+        await delete_window(conn, workspace_id, row.id, AuditContext())
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
+
+    assert sum(batch.size for batch in again.dispatches) == 2
+
+
+@pytest.mark.parametrize("shape", ["stream", "many"])
+async def test_cancel_window_releases_running_jobs_uncharged(
+    pool: Pool, workspace_id: UUID, shape: str
+) -> None:
+    await pool.execute("UPDATE tools SET shape = $1 WHERE id = 'noop'", shape)
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=3))
+    host = await enroll(pool, workspace_id)
+    jobs = {str(job.spec["host"]): job for job in (await host.claim(run.dispatches[0], "key", 10)).jobs}
+    await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], FakeResult())]))
+    await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
+    async with pool.acquire() as conn, conn.transaction():
+        request = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
+        await create_window(conn, request, AuditContext(name="me"))
+
+    preempted = [await interrupt_all(pool), await interrupt_all(pool)]
+    late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], FakeResult())]))
+
+    # If one process runs the whole batch, its other jobs are released too and are due immediately.
+    assert preempted == [1 if shape == "stream" else 2, 0]
+    assert late.accepted == []
+    row = await pool.fetchrow("SELECT * FROM jobs WHERE id = $1", jobs["a.test"].job_id)
+    assert row is not None
+    assert (row["status"], row["due_at"], row["dispatch_id"], row["worker_id"]) == (
+        "pending", OPEN.ends_at, None, None,
+    )  # fmt: skip
+    assert (row["attempt"], row["failures"], row["free_attempts"]) == (1, 0, 0)
+    attempt = await pool.fetchrow("SELECT * FROM job_attempts WHERE job_id = $1", jobs["a.test"].job_id)
+    assert attempt is not None
+    assert (attempt["outcome"], attempt["charged"]) == ("released", False)
+    statuses = {item["id"]: item["status"] for item in await pool.fetch("SELECT id, status FROM jobs")}
+    assert statuses[jobs["c.test"].job_id] == "in_progress"
+    assert statuses[jobs["b.test"].job_id] == ("in_progress" if shape == "stream" else "pending")
+    is_due = "SELECT due_at <= clock_timestamp() FROM jobs WHERE id = $1"
+    assert await pool.fetchval(is_due, jobs["b.test"].job_id)
+    released = await pool.fetchrow("SELECT attributes FROM outbox WHERE type = 'job.released'")
+    assert released is not None
+    assert released["attributes"]["cause"] == "blackout"
+
+
+async def test_preemption_handles_second_window_after_oversized_chunk(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preemption, "CHUNK_SIZE", 1)
+    await pool.execute("UPDATE tools SET shape = 'many' WHERE id = 'noop'")
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=2))
+    host = await enroll(pool, workspace_id)
+    for dispatch in run.dispatches:
+        await host.claim(dispatch, f"key-{dispatch}", 10)
+    async with pool.acquire() as conn, conn.transaction():
+        await create_window(conn, NewWindow(workspace_id, OPEN, policy=BlackoutPolicy.CANCEL), AuditContext())
+        await create_window(
+            conn, NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL), AuditContext()
+        )
+
+    # A single-process batch is released as a whole, so a chunk can exceed its size.
+    assert await interrupt_all(pool) == 4
+    assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 4
+
+
+@pytest.mark.parametrize("policy", [BlackoutPolicy.FINISH, BlackoutPolicy.CANCEL])
+async def test_only_open_cancel_window_preempts(
+    pool: Pool, workspace_id: UUID, policy: BlackoutPolicy
+) -> None:
+    run = await dispatched_run(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
+    await host.claim(run.dispatches[0], "key", 10)
+    later = OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
+    when = OPEN if policy is BlackoutPolicy.FINISH else later
+    async with pool.acquire() as conn, conn.transaction():
+        await create_window(conn, NewWindow(workspace_id, when, policy=policy), AuditContext())
+
+    assert await interrupt_all(pool) == 0
+    assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
+
+
+async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) -> None:
+    weekly = {"weekdays": [1, 5], "begins": "22:00", "ends": "06:00", "time_zone": "Europe/Berlin"}
+    async with api.caller("ours") as owner, api.caller("theirs") as other_tenant:
+        created = await owner.http.post("/v1/blackouts", json={"weekly": weekly, "reason": "night"})
+        once = {
+            name: (NOW + timedelta(days=day)).isoformat() for name, day in (("starts_at", 1), ("ends_at", 2))
+        }
+        refused = await owner.http.post("/v1/blackouts", json=once | {"weekly": weekly})
+        listed = (await owner.http.get("/v1/blackouts")).json()["items"]
+        others = (await other_tenant.http.get("/v1/blackouts")).json()["items"]
+        path = f"/v1/blackouts/{created.json()['id']}"
+        cross_tenant = await other_tenant.http.delete(path)
+        removed = await owner.http.delete(path)
+        target = await api.add_target(owner)
+        two = await owner.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
+        unknown = await owner.http.post("/v1/blackouts", json=once | {"group": "nobody"})
+        tag = (await owner.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
+
+    assert_problem(two, 422, "blackout.scope")
+    assert_problem(unknown, 404, "group.not_found")
+    assert (tag["tag"], tag["policy"], created.json()["policy"]) == ("x", "cancel", "finish")
+    assert created.status_code == 201
+    assert (created.json()["weekdays"], created.json()["begins"], created.json()["reason"]) == (
+        [1, 5],
+        "22:00:00",
+        "night",
+    )
+    assert [row["id"] for row in listed] == [created.json()["id"]]
+    assert others == []
+    assert_problem(refused, 422, "blackout.period")
+    assert_problem(cross_tenant, 404, "blackout.not_found")
+    assert removed.status_code == 200
+    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert sorted(row["action"] for row in actions) == ["blackout.remove", "blackout.set", "blackout.set"]

@@ -1,0 +1,60 @@
+"""A target's policies protect its hosts when they are scanned through another target."""
+
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+import pytest
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.db.connection import Pool
+from runlane.inventory.targets.service import create_target
+from runlane.registry.policies.blackout_windows import OneOffPeriod
+from runlane.registry.policies.blackouts import NewWindow, create_window
+from runlane.registry.runs.exclusions import NewExclusion, create_exclusion
+from runlane.registry.runs.rescans import plan_rescan
+from runlane.scanning.tools.exclusions import ExclusionKind
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.scanner.scan_host import enroll
+
+pytestmark = pytest.mark.integration
+
+HOST = "www.shop.a.test"
+ADD_TARGET = """INSERT INTO targets (workspace_id, kind, value, tags)
+                VALUES ($1, 'domain', 'shop.a.test', '{shop}') RETURNING id"""
+
+
+@pytest.mark.parametrize("policy", ["host", "port", "blackout", "tag"])
+async def test_policy_of_a_target_outside_the_run(pool: Pool, workspace_id: UUID, policy: str) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    worker, now = await enroll(pool, workspace_id), datetime.now(UTC)
+    await pool.execute("UPDATE jobs SET spec = spec || $1 WHERE spec ->> 'host' = 'a.test'", {"host": HOST})
+    shop = await pool.fetchval(ADD_TARGET, workspace_id)
+    period = OneOffPeriod(now - timedelta(days=1), now + timedelta(days=1))
+    async with pool.acquire() as conn, conn.transaction():
+        if policy == "blackout":
+            await create_window(conn, NewWindow(workspace_id, period, shop), AuditContext())
+        elif policy == "tag":
+            await create_window(conn, NewWindow(workspace_id, period, tag="shop"), AuditContext())
+        else:
+            request = NewExclusion(
+                workspace_id, ExclusionKind(policy), HOST if policy == "host" else "22", shop
+            )
+            await create_exclusion(conn, request, AuditContext())
+
+    response = await worker.claim(run.dispatches[0], "key", 10)
+
+    denied = {job.spec["host"]: job.spec.get("deny") for job in response.jobs}
+    assert denied.pop("b.test") is None
+    assert denied == ({HOST: [":22"]} if policy == "port" else {})
+
+
+async def test_rescan_keeps_the_rate_limit_of_an_outer_target(pool: Pool, workspace_id: UUID) -> None:
+    shop = await pool.fetchval(ADD_TARGET, workspace_id)
+    limit = "INSERT INTO rates (workspace_id, target_id, per_second) VALUES ($1, $2, 7)"
+    add_asset = """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+                   VALUES ($1, $2, $3, now(), now()) RETURNING id"""
+    await pool.execute(limit, workspace_id, shop)
+    asset_id = await pool.fetchval(add_asset, workspace_id, shop, HOST)
+    async with pool.acquire() as conn, conn.transaction():
+        await create_target(conn, workspace_id, HOST)
+        assert (await plan_rescan(conn, workspace_id, asset_id)).rate_per_s == 7

@@ -1,0 +1,133 @@
+"""The built-in checks against real servers and their secure twins."""
+
+import json
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.scan.estate import find_missing_packages
+from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
+from runlane.knowledge.pack import load_pack
+from runlane.knowledge.software import Fingerprint, identify
+from runlane.scanning.tools.checks import builtin_checks
+from tests.support.servers import check_servers
+from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
+
+ESTATE = {
+    "www": {
+        "Apache": "apache-server-status directory-listing exposed-env exposed-git exposed-php-source "
+        "exposed-sql-dump phpinfo tls-expired tls-obsolete-version tls-weak-key"
+    },
+    "app": {"Tomcat": "tomcat-default-login tomcat-manager-exposed"},
+    "monitor": {"Prometheus": "prometheus-no-auth", "Supervisor": "supervisor-no-auth"},
+    "lab": {"JupyterLab": "jupyter-no-auth"},
+    "db": {
+        "PostgreSQL": "postgresql-no-auth",
+        "MariaDB": "mysql-no-auth",
+        "MongoDB": "mongodb-no-auth",
+        "memcached": "memcached-no-auth",
+        "Redis": "redis-no-auth",
+    },
+    "files": {
+        "vsftpd": "ftp-anonymous",
+        "rsync": "rsync-no-auth",
+        "Samba": "smb-guest-share smb-signing-optional smb-v1",
+    },
+    "mail": {
+        "Exim": "smtp-open-relay",
+        "Net-SNMP": "snmp-default-community",
+        "OpenSSH": "ssh-weak-algorithms",
+    },
+    "dev": {"Flask": "werkzeug-debugger", "Django": "django-debug"},
+    "shop": {"nginx": "cloud-key-in-page"},
+    "registry": {"Docker registry": "docker-registry-no-auth"},
+}
+"""The checks that each weak host must fail, by server."""
+
+UNIT_TESTED = {
+    "NSD": "dangling-cname open-zone-transfer stale-cname",
+    "nginx": "tls-name-mismatch tls-self-signed",
+}
+"""See test_dnscheck.py and test_netcheck.py."""
+
+
+def scan(name: str) -> Any:
+    if not shutil.which("ip", path=SEARCH_PATH) or subprocess.run([*ISOLATE, "true"]).returncode:
+        pytest.skip("Network namespaces need root and iproute2.")
+    if platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm":
+        pytest.skip("The servers' configurations are written for Debian 12.")
+    command = [*ISOLATE, "--ipc", sys.executable, "-m", check_servers.__name__, name]
+    output = subprocess.check_output(command, text=True, cwd=Path(__file__).parents[4])
+    assert PASSWORD not in output
+    return json.loads(output)
+
+
+def found(result: Any, *, above_low: bool = False) -> set[str]:
+    return {each["check"] for each in result["findings"] if not above_low or each["severity"] != "low"}
+
+
+def list_tested_servers() -> dict[str, str]:
+    groups = [
+        (name, ids.split()) for servers in (*ESTATE.values(), UNIT_TESTED) for name, ids in servers.items()
+    ]
+    groups += [
+        (name.split(",")[0], each.get("weak", []) + each.get("always", [])) for name, each in SERVERS.items()
+    ]
+    return {
+        check: ", ".join(sorted({name for name, ids in groups if check in ids}))
+        for _, ids in groups
+        for check in ids
+    }
+
+
+def test_checks_name_exactly_the_servers_that_test_them() -> None:
+    claimed = {check.id: check.tested_with for check in builtin_checks().values() if check.tested_with}
+
+    assert claimed == list_tested_servers()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SERVERS)
+def test_weak_server_fails_and_its_twin_passes(name: str) -> None:
+    if SERVERS[name].get("extra") and not os.environ.get("EXTRA_CHECK_SERVERS"):
+        pytest.skip("Run `make test-checks`.")
+    for program in SERVERS[name]["needs"].split():
+        if not (Path(program).is_file() or shutil.which(program, path=SEARCH_PATH)):
+            pytest.skip(f"{program} is not installed.")
+    fixable, always = (set(SERVERS[name].get(key, ())) for key in ("weak", "always"))
+
+    weak, *twins = scan(name)
+
+    assert found(weak, above_low=True) <= fixable | always <= found(weak)
+    for twin in twins:
+        assert found(twin, above_low=True) <= always
+        assert not fixable & found(twin)
+        outcome = "ruled_out" if SERVERS[name].get("twin_refuses") else "covered"
+        assert fixable <= set(twin[outcome]) or SERVERS[name].get("twin_blocks")
+
+
+@pytest.mark.slow
+def test_weak_hosts_of_the_estate_fail_and_their_twins_pass() -> None:
+    if find_missing_packages() or not (CACHE / "complete").exists():
+        pytest.skip("The estate is not installed. See `make bench-scan`.")
+
+    results = scan("estate")
+
+    for label, servers in ESTATE.items():
+        expected = set(" ".join(servers.values()).split())
+        weak, twin = results[label]
+        assert expected <= found(weak)
+        assert expected <= set(twin["covered"]) - found(twin)
+        assert not found(twin, above_low=True)
+    technologies = {each["name"]: each["version"] for each in results["app"][0]["page"]["technologies"]}
+    [tomcat] = identify(Fingerprint(technologies=technologies), load_pack(), {})
+    installed = subprocess.check_output(
+        ["dpkg-query", "-Wf", "${source:Upstream-Version}", "tomcat10"], text=True
+    )
+    assert (tomcat.product, tomcat.version, tomcat.build.distribution) == ("tomcat", installed, "debian")

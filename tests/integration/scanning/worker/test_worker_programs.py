@@ -1,0 +1,212 @@
+"""A scan worker with external programs, from tool detection to the inventory.
+
+Small scripts imitate programs that may not be installed. The lab tests run the real ones.
+"""
+
+import asyncio
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.definitions.model import BUILTIN, Definition, parse_definition
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.scanning.worker.children import Launcher
+from runlane.scanning.worker.enrollment import JoinFailed
+from runlane.scanning.worker.tool_detection import detect_tools
+from runlane.scanning.worker.worker import run_scan_worker
+from tests.support.factories import insert_target
+from tests.support.scanner.fake_projectdiscovery import install
+from tests.support.scanner.probe_servers import Reply, serve_dns, serve_http
+from tests.support.scanner.worker_harness import WorkerHarness
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
+
+
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Put fake ProjectDiscovery programs first on PATH."""
+    folder = tmp_path / "bin"
+    install(folder)
+    monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
+    return folder
+
+
+@asynccontextmanager
+async def worker_with(full_deployment: WorkerHarness, **toolsets: int) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    settings = replace(full_deployment.scan_settings(), toolsets=toolsets)
+    worker = asyncio.create_task(run_scan_worker(settings, stop))
+    try:
+        await until(lambda: worker.done() or full_deployment.is_online("one"))
+        yield
+    finally:
+        stop.set()
+        await worker
+
+
+async def scan_ports(full_deployment: WorkerHarness, ports: list[int], *addresses: str) -> UUID:
+    """Start a naabu run on the given addresses."""
+    definition = parse_definition(
+        {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": ports}}}}
+    )
+    async with full_deployment.pool.acquire() as conn, conn.transaction():
+        targets = [
+            await insert_target(conn, full_deployment.workspace_id, "ip", address) for address in addresses
+        ]
+        started = await start_run(conn, StartRun(full_deployment.workspace_id, definition, targets, "test"))
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+    return started.run_id
+
+
+async def test_external_program_results_reach_inventory(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
+    with (programs / "naabu").open("a") as script:
+        script.write("""print('{"ip": "127.0.0.')""")
+    async with (
+        serve_http(lambda _: Reply(), host="127.0.0.5") as one,
+        serve_http(lambda _: Reply(), host="127.0.0.6") as other,
+        worker_with(full_deployment, probe=1, naabu=1),
+    ):
+        run_id = await scan_ports(full_deployment, [one.port, other.port], "127.0.0.5", "127.0.0.6")
+
+        assert await full_deployment.wait_for_run(run_id) == "completed"
+
+    ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
+    assert [tuple(row) for row in ports] == [("127.0.0.5", one.port), ("127.0.0.6", other.port)]
+    attempts = await full_deployment.pool.fetch(
+        "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
+    )
+    unreadable = (
+        "1 part(s) of the output could not be read: A line of the scan tool's output is not valid JSON."
+    )
+    assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
+
+
+@pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
+async def test_definition_with_all_programs_finds_and_resolves_findings(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
+    pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
+    async with pool.acquire() as conn:
+        target_id = await insert_target(conn, workspace_id, "domain", "lab.test")
+
+    async def scan(definition: Definition) -> dict[str, str]:
+        async with pool.acquire() as conn, conn.transaction():
+            started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+        assert await full_deployment.wait_for_run(started.run_id, wait_s=300) == "completed"
+        assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
+        rows = await pool.fetch("SELECT check_id, status FROM vulnerabilities WHERE tool_id = 'nuclei'")
+        return {row["check_id"]: row["status"] for row in rows}
+
+    found = Reply(headers={"Server": "nginx/1.24.0"})
+    replies: dict[str, Reply | bytes] = {}
+    zone = {"lab.test": {"TXT": ["x"]}, "obscure.lab.test": {"A": ["127.0.0.5", "127.0.0.6"]}}
+    async with (
+        serve_dns(zone) as dns,
+        serve_http(lambda request: replies.get(request.target, found.wire()), host="127.0.0.6") as web,
+        worker_with(full_deployment, probe=1, nmap=1, **SLOTS),
+    ):
+        templates = [{"id": name, "type": "http", "path": f"/{name}"} for name in ("fixed", "kept", "flaky")]
+        tls = {"id": "tls", "type": "ssl", "port": web.port}
+        install(programs, labels=["obscure"], templates=[*templates, tls])
+        options = {"resolver": dns.address, "wordlist": ["www"], "ports": [web.port]}
+        definition = BUILTIN["third_party_discovery"].with_config({"*": options})
+        before = await scan(definition)
+
+        replies |= {"/fixed": Reply(status=404), "/flaky": b""}
+        install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
+        # Without the probes, nothing shows that nuclei saw the same site.
+        alone = await scan(definition.with_steps({"nuclei"}))
+        after = [await scan(definition.with_steps({"ports", "http", "httpx", "nuclei"})) for _ in range(2)]
+
+    assert before == alone == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
+    assert after == [before, before | {"fixed": "resolved"}]
+    (service,) = await pool.fetch(
+        "SELECT host(address), product, version, cpe[1], status FROM asset_services"
+    )
+    assert tuple(service)[:3] == ("127.0.0.6", "nginx", "1.24.0")
+    assert (service["cpe"].endswith(":nginx:1.24.0"), service["status"]) == (True, 200)
+    assert await pool.fetchval("SELECT count(*) FROM urls") == 1
+
+
+async def test_worker_reports_detected_tools_and_versions(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
+    (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
+    (programs / "nmap").chmod(0o755)
+
+    async with worker_with(full_deployment, probe=1, nmap=3, **SLOTS):
+        row = await full_deployment.pool.fetchrow("SELECT toolsets, slots, tools FROM workers")
+
+    assert row is not None
+    assert sorted(row["toolsets"]) == sorted(["probe", *SLOTS])
+    assert row["slots"] == {"probe": 1, **SLOTS}
+    assert row["tools"] == dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), "9.8.7")
+
+
+async def test_worker_without_usable_toolset_exits(
+    full_deployment: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
+
+    with pytest.raises(JoinFailed, match="None of the toolsets naabu is usable"):
+        await run_scan_worker(settings, asyncio.Event())
+
+
+@pytest.mark.parametrize(("program", "tool"), [("nuclei", "nuclei"), ("dnsx", "subfinder")])
+async def test_missing_program_disables_only_its_tool(
+    programs: Path, monkeypatch: pytest.MonkeyPatch, program: str, tool: str
+) -> None:
+    (programs / program).unlink()
+    monkeypatch.setenv("PATH", str(programs))
+
+    async with Launcher() as launcher:
+        tools = await detect_tools(SLOTS, launcher, programs / "work")
+
+    assert set(tools.slots) == set(tools.versions) == SLOTS.keys() - {tool}
+
+
+@pytest.mark.parametrize("tool", ["portprobe", "naabu"])
+async def test_run_continues_past_discovered_host_that_is_not_allowed(
+    full_deployment: WorkerHarness, programs: Path, tool: str
+) -> None:
+    await full_deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/24}'")
+    target_id = await full_deployment.pool.fetchval(
+        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
+        full_deployment.workspace_id,
+    )
+    zone = {"lab.test": {"A": ["127.0.0.5"]}, "intranet.lab.test": {"A": ["127.200.0.1"]}}
+    async with serve_dns(zone) as dns, worker_with(full_deployment, probe=1, naabu=1):
+        config = {"resolver": dns.address}
+        steps = {
+            "names": {"run": "dnsprobe", "config": config},
+            "ports": {"run": tool, "needs": ["names"], "config": {**config, "ports": "8080"}},
+            "last": {"run": "noop", "needs": ["ports"]},
+        }
+        definition = parse_definition({"name": "t", "jobs": steps})
+        async with full_deployment.pool.acquire() as conn, conn.transaction():
+            started = await start_run(
+                conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+            )
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+
+        assert await full_deployment.wait_for_run(started.run_id) == "completed"
+
+    assert await full_deployment.statuses(started.run_id) == {"completed": 3, "skipped": 1}
+    (skipped,) = await full_deployment.pool.fetch(
+        "SELECT j.reason, e.message FROM jobs j JOIN job_error_logs e ON e.job_id = j.id"
+    )
+    assert skipped["reason"] == "out_of_scope"
+    assert "127.200.0.1" in skipped["message"]

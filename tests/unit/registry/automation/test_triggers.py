@@ -1,0 +1,60 @@
+"""Parsing of the `on` section of a definition."""
+
+import pytest
+
+from runlane.bridge.events.catalog import LEAVES
+from runlane.bridge.events.policy import TRIGGER_EVENTS
+from runlane.core.errors import Invalid
+from runlane.registry.definitions.model import parse_definition
+
+JOBS = {"a": {"run": "noop"}}
+
+
+def on(entry: object) -> object:
+    return parse_definition({"name": "x", "on": entry, "jobs": JOBS}).as_json().get("on")
+
+
+def test_trigger_events_are_catalog_events_about_targets() -> None:
+    assert TRIGGER_EVENTS.keys() <= LEAVES.keys()
+    assert all(not name.startswith(("job.", "worker.", "operator.")) for name in TRIGGER_EVENTS)
+
+
+@pytest.mark.parametrize(
+    ("entry", "normalized"),
+    [
+        ("target.created", ["target.created"]),
+        (["request", "target.created", "target.created"], ["target.created"]),
+        ("request", None),
+        ({"event": "vulnerability.detected", "severity": "high"},
+         [{"event": "vulnerability.detected", "severity": ["high"]}]),
+        ([{"event": "workflow.run.completed", "definitions": ["a", "b"], "tags": "shop"}],
+         [{"event": "workflow.run.completed", "definitions": ["a", "b"], "tags": ["shop"]}]),
+    ],
+)  # fmt: skip
+def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: object) -> None:
+    assert on(entry) == normalized
+    assert on(normalized or []) == normalized
+
+
+@pytest.mark.parametrize(
+    ("entry", "fields"),
+    [
+        ("job.completed", {"on.0.event"}),
+        (["target.created", {"event": "nothing"}], {"on.1.event"}),
+        ([7], {"on.0"}),
+        ({"event": "target.created", "severity": "high"}, {"on.0.severity"}),
+        (
+            {"event": "vulnerability.detected", "severity": "grave", "tags": []},
+            {"on.0.severity", "on.0.tags"},
+        ),
+        ({"event": "asset.discovered", "tools": [1], "groups": "x" * 101}, {"on.0.tools.0", "on.0.groups.0"}),
+        ({"event": "request", "tags": ["x"]}, {"on.0.tags"}),
+        (["target.created"] * 21, {"on"}),
+    ],
+)
+def test_validation_reports_every_invalid_trigger_field(entry: object, fields: set[str]) -> None:
+    with pytest.raises(Invalid) as rejected:
+        on(entry)
+
+    assert rejected.value.code == "definition.invalid"
+    assert rejected.value.fields.keys() == fields

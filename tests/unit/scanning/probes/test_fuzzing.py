@@ -1,0 +1,378 @@
+"""Mutation fuzzing of every parser of network input.
+
+The seed and the number of inputs are fixed, so a run fails only after a change of the code. To search
+further, set FUZZ_SEED or FUZZ_SCALE. `server_replies.json` holds, in base64, what Samba, rsync, OpenLDAP,
+OpenSSH, BusyBox, OpenSSL, NSD, memcached and Mosquitto answered to the probes.
+"""
+
+import asyncio
+import base64
+import gzip
+import json
+import os
+import random
+import socket
+import sys
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import brotli
+import dns.message
+import dns.nameserver
+import dns.query
+import orjson
+import pytest
+
+from runlane.core.errors import Invalid
+from runlane.scanning import probes
+from runlane.scanning.probes import (
+    dnscheck,
+    handshakes,
+    identification,
+    proxy,
+    web_witness,
+    webcrawl,
+    webprobe,
+)
+from runlane.scanning.probes.exchanges import Channel, run_exchanges
+from runlane.scanning.probes.http1 import ResponseReader
+from runlane.scanning.probes.job import Omissions
+from runlane.scanning.probes.network_checks import check_certificate
+from runlane.scanning.probes.protocol_detectors import DETECTORS
+from runlane.scanning.probes.resolver import DnsLookupError, Resolver, transfer_zone
+from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.technologies import find_technologies
+from runlane.scanning.probes.tls import describe_session
+from runlane.scanning.probes.web_detectors import find_match
+from runlane.scanning.tools import RECORD_PARSERS, Category, adapters
+from runlane.scanning.tools.adapters import katana, nmap, subfinder
+from runlane.scanning.tools.adapters.options import ToolOptions
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.records import MalformedRecord
+from runlane.scanning.tools.scan_files import read_scan_file
+from runlane.scanning.tools.urls import parse_url
+from runlane.scanning.worker.lines import parse_line
+from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT
+from tests.support.scanner.scan_samples import NMAP_XML, json_lines, nuclei_result
+
+pytestmark = pytest.mark.slow
+
+SEED, SCALE = os.environ.get("FUZZ_SEED", "0"), float(os.environ.get("FUZZ_SCALE", "1"))
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+REPLIES = {
+    name: [base64.b64decode(text) for text in texts]
+    for name, texts in json.loads(Path(__file__).with_name("server_replies.json").read_text()).items()
+}
+TOKENS = (
+    *(
+        b"\0",
+        b"\xff",
+        b"\x7f\xff\xff\xff",
+        b"\xc0\x0c",
+        b"\r\n",
+        b"-1",
+        b"9" * 5_000,
+        b"1e999",
+        b"null",
+        b"[]",
+    ),
+    *(
+        b"{}",
+        b'"',
+        b"\\",
+        b"\\ud800",
+        b"&#xd800;",
+        b"&#",
+        b"%",
+        b"%00",
+        b"[",
+        b"//[",
+        b"../",
+        b":",
+        b"@",
+        b"<",
+    ),
+    *(b"xn--", b"\xed\xa0\x80", *(each.encode() for each in "²٣İ℀\u2028")),
+)
+
+MODULES = [path for package in (probes, adapters) for path in Path(*package.__path__).glob("*.py")]
+NOT_PARSERS = {
+    *(
+        "__init__",
+        "adapter",
+        "chromium",
+        "egress",
+        "equivalents",
+        "job",
+        "noop",
+        "nuclei_templates",
+        "options",
+    ),
+    *("probe_options", "programs", "stream"),
+    # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
+    *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
+    *("webcheck", "wildcards"),
+}
+
+
+def mutate(data: bytes, rng: random.Random) -> bytes:
+    for _ in range(rng.choice((1, 1, 2, 4, 8))):
+        start = rng.randrange(len(data) + 1)
+        end = start + rng.choice((0, 1, 1, 2, 4, 16, 64))
+        old = data[start:end]
+        changes = (
+            rng.randbytes(len(old)),
+            bytes((byte + rng.choice((-1, 1))) % 256 for byte in old),
+            rng.choice(TOKENS),
+            old * rng.choice((0, 2, 100)),
+        )
+        data = data[:start] + rng.choice(changes) + (data[end:] if rng.random() < 0.98 else b"")
+    return data
+
+
+def assert_storable(category: Category, record: object) -> None:
+    RECORD_PARSERS[category](orjson.loads(orjson.dumps(record)))
+
+
+def assert_storable_port(**fields: object) -> None:
+    assert_storable(Category.PORTS_SCANNER, {"port": 1, "protocol": "tcp", "address": "127.0.0.1", **fields})
+
+
+def open_stream(data: bytes) -> asyncio.StreamReader:
+    stream = asyncio.StreamReader()
+    stream.feed_data(data)
+    stream.feed_eof()
+    return stream
+
+
+class Replay:
+    """A service, connection and rate limit in one, which answers each connection and request from a list."""
+
+    address, uses_tls = "127.0.0.1", False
+
+    def __init__(self, replies: Sequence[bytes]) -> None:
+        self._replies = iter(replies)
+        self.write(b"")
+
+    @asynccontextmanager
+    async def connect(self: Any) -> AsyncIterator[Channel]:
+        yield Channel(self, self, self, 60)
+        self.write(b"")
+
+    def write(self, _: bytes) -> None:
+        stream = open_stream(next(self._replies, b""))
+        self.read, self.readexactly = stream.read, stream.readexactly
+
+    def is_closing(self) -> bool:
+        return False
+
+    async def pace(self) -> None:
+        pass
+
+
+def detector(name: str) -> Callable[..., Awaitable[None]]:
+    async def converse(*replies: bytes) -> None:
+        service: Any = Replay(replies)
+        with suppress(OSError):
+            orjson.dumps(await DETECTORS[name](service))
+
+    return converse
+
+
+async def read_greeting(data: bytes) -> None:
+    for probe in identification.PROBES:
+        assert_storable_port(**identification.read_reply(probe, data))
+    for check in builtin_checks().values():
+        service: Any = Replay([data] * 3)
+        with suppress(OSError):
+            orjson.dumps(await run_exchanges(service, check) if check.tcp else None)
+
+
+async def read_handshake(data: bytes) -> None:
+    if session := handshakes._read_session(handshakes._parse_messages(data)[0]):
+        assert_storable_port(certificate=describe_session(session, NOW))
+        orjson.dumps(check_certificate(session, "app.test", NOW))
+
+
+async def read_transfer(data: bytes) -> None:
+    ours, theirs = socket.socketpair()
+    with theirs, patch("dns.entropy.random_16", return_value=0):
+        theirs.sendall(len(data[:65_535]).to_bytes(2) + data[:65_535])
+        theirs.shutdown(socket.SHUT_WR)
+        copy = await transfer_zone(ours, "app.test", 1_000)
+    for name, records in copy.names.items():
+        assert_storable(Category.SUBDOMAINS, {"name": name, "records": records})
+
+
+async def read_dns_answer(data: bytes) -> None:
+    async def answer(*_: object, **__: object) -> dns.message.Message:
+        response = dns.message.from_wire(data)
+        if not isinstance(response, dns.message.QueryMessage):
+            raise dns.query.BadResponse  # As the replaced method does for another opcode.
+        return response
+
+    resolver = Resolver(("127.0.0.1", 53))
+    with patch.object(dns.nameserver.Do53Nameserver, "async_query", answer), suppress(DnsLookupError):
+        await resolver.addresses("shop.app.test")
+        await dnscheck._find_dangling_alias(resolver, "shop.app.test")
+
+
+async def read_http(head: bytes, body: bytes) -> None:
+    reader, stream = ResponseReader(), open_stream(head + body)
+    with suppress(EOFError, ValueError):
+        await reader.read_head(stream)
+        await reader.read_body(stream, 100_000)
+    url, content = parse_url("http://app.test/files/"), reader.body.value()
+    response = WebResponse(
+        url, reader.status or 200, reader.headers, (*reader.cookies,), content, False, 1, None
+    )
+    urls = [
+        *(link.url for link in webcrawl.find_links(response)),
+        *(found for _, found in webcrawl._read_robots(response)),
+        *webcrawl._read_sitemap(response, response.text),
+        webprobe._next_location(response) or url,
+    ]
+    for each in urls:
+        assert_storable(Category.URL_DISCOVERY, {"url": str(each), "depth": 1, "source": "link"})
+    record = {
+        "title": response.page.title,
+        "headers": response.headers,
+        "technologies": find_technologies([response]),
+        "names": webcrawl.find_names([response], "app.test", Omissions()),
+    }
+    assert_storable(Category.HTTP_PROBE, {"url": str(url), "status": response.status, **record})
+    page = web_witness.Page(response, web_witness._describe(response, url))
+    witness = web_witness.Witness(page, page)
+    orjson.dumps([str(witness), witness.find_obstacle("app.test")])
+    rules = (check.http for check in builtin_checks().values() if check.http and check.http.scope != "root")
+    orjson.dumps([response.inconclusive, *(find_match(rule, response) for rule in rules)])
+
+
+async def read_socks_request(data: bytes) -> None:
+    writer: Any = Replay([])
+    with suppress(EOFError, ValueError):
+        await proxy._read_request(open_stream(data), writer)
+
+
+async def read_program_output(data: bytes) -> None:
+    with suppress(Invalid):
+        read_scan_file(data)
+    readers = (
+        parse_line,
+        katana.parse_line,
+        nmap.NmapXmlReader("10.0.0.5", "1-1000").feed,
+        subfinder.resolve_names(APP_JOB, ToolOptions(), TOOL_CONTEXT)[1].feed,
+    )
+    for read in readers:
+        with suppress(MalformedRecord):
+            read(data)
+
+
+HEAD = b"HTTP/1.1 200 OK\r\nServer: nginx/1.22.1\r\nSet-Cookie: PHPSESSID=1\r\nContent-Type: %b\r\n%b\r\n"
+PAGE = (
+    '<!doctype html><meta charset="shift_jis"><title>Index of /files/</title><base href="//app.test:80/">'
+    '<meta name=generator content="Hugo 6.1"><a href="a%20b?x=1&amp;y=&#50;">é</a><!----><form action=..>'
+    "<script src='https://bücher.app.test/jquery-3.1.0.js'></script><a href=http://[::1]:8/>"
+).encode()
+WEB_SAMPLES = [
+    [HEAD % (b"text/html", b""), PAGE],
+    [HEAD % (b"text/html; charset=utf-16", b""), PAGE.decode().encode("utf-16")],
+    [HEAD % (b"text/html", b"Content-Encoding: gzip\r\n"), gzip.compress(PAGE, mtime=0)],
+    [HEAD % (b"text/html", b"Content-Encoding: deflate\r\n"), zlib.compress(PAGE, wbits=-15)],
+    [HEAD % (b"text/html", b"Content-Encoding: br\r\n"), brotli.compress(PAGE)],
+    [HEAD % (b"text/plain", b"Transfer-Encoding: chunked\r\n"), b'8;x\r\nA="b"\nC=\r\n1\r\nd\r\n0\r\n\r\n'],
+    [HEAD % (b"text/plain", b"Content-Length: 44\r\n"), b"Disallow: /a*$\nSitemap: http://app.test/s.gz"],
+    [HEAD % (b"text/xml", b""), b"<urlset><loc>/a?b&amp;c</loc><s:loc><![CDATA[/d]]></s:loc></urlset>"],
+    [b"HTTP/1.0 302 Found\r\nLocation: https://app.test:8443/a/../b\r\n\r\n", b"ref: refs/heads/main"],
+    [HEAD % (b"", b""), b'<meta http-equiv=refresh content="0; url=/next">'],
+]
+GREETINGS = [
+    b"220 mail.app.test ESMTP Exim 4.96\r\n",
+    b"220 (vsFTPd 3.0.3)\r\n",
+    b"$30\r\n# Server\r\nredis_version:7.0.15\r\n",
+    b"\x4a\0\0\0\n5.5.5-10.11.6-MariaDB\0",
+    *REPLIES["replies"],
+    REPLIES["ssh"][1][:60],
+]
+RESULTS = (
+    {
+        "host": "app.lab.test",
+        "ip": "127.7.0.11",
+        "port": 443,
+        "tls": True,
+        "timestamp": "2026-01-01T00:00:00Z",
+    },
+    {"url": "https://[::1]:8443", "input": "a", "status_code": 200, "time": "1m2.5s", "tech": ["nginx:1.24"]}
+    | {"header": {"server": ["a"]}, "tls": {"subject_an": ["a.test"], "not_after": "2027-01-01T00:00:00Z"}},
+    nuclei_result("http://a.test:80/a b", extracted_results=["x"], matcher_name="m"),
+    nuclei_result("[::1]:22", type="tcp"),
+    {"request": {"endpoint": "http://a.test/", "tag": "a", "source": "b"}, "response": {"status_code": 200}},
+    {"host": "app.lab.test", "all": ["app.lab.test. 60 IN A 10.0.0.1"], "status_code": "NOERROR"},
+    {"job": "1", "done": {"outcome": "completed", "coverage": {"a": 1}, "rejected": {"b": 1}}},
+)
+
+
+@dataclass(frozen=True)
+class Target:
+    parse: Callable[..., Awaitable[None]]
+    """Takes the parts of a sample, and raises if a parser fails in a way that its callers do not expect."""
+    samples: Sequence[Sequence[bytes]]
+    inputs: int
+
+    def generate(self) -> Iterator[list[bytes]]:
+        rng = random.Random(SEED)
+        for _ in range(round(self.inputs * SCALE)):
+            parts = list(rng.choice(self.samples))
+            index = rng.randrange(len(parts))
+            parts[index] = mutate(parts[index], rng)
+            yield parts
+
+
+TARGETS = {
+    **{name: Target(detector(name), [REPLIES[name]], 1_500) for name in DETECTORS},
+    "greeting": Target(read_greeting, [[each] for each in GREETINGS], 200),
+    "tls": Target(read_handshake, [REPLIES["tls"]], 4_000),
+    "axfr": Target(read_transfer, [REPLIES["axfr"]], 1_000),
+    "dns": Target(read_dns_answer, [REPLIES["dns"]], 1_000),
+    "http": Target(read_http, WEB_SAMPLES, 3_000),
+    "socks": Target(
+        read_socks_request, [[b"\5\1\0\5\1\0\3\x08app.test\0P"], [b"\5\1\0\5\1\0\1\n\0\0\1\0P"]], 1_500
+    ),
+    "programs": Target(read_program_output, [[NMAP_XML], *([json_lines(each)] for each in RESULTS)], 4_000),
+}
+
+
+@pytest.mark.parametrize("name", TARGETS)
+async def test_parser_survives_mutated_input(name: str) -> None:
+    for parts in TARGETS[name].generate():
+        try:
+            await TARGETS[name].parse(*parts)
+        except Exception as error:
+            error.add_note(f"Input: {parts!r}")
+            raise
+
+
+@pytest.mark.parametrize("name", DETECTORS)
+async def test_recorded_conversation_reaches_a_result(name: str) -> None:
+    service: Any = Replay(REPLIES[name])
+
+    assert await DETECTORS[name](service)
+
+
+async def test_every_module_is_fuzzed_or_declared_not_to_parse() -> None:
+    reached: set[str] = set()
+    sys.setprofile(lambda frame, *_: reached.add(frame.f_code.co_filename))
+    try:
+        for target in TARGETS.values():
+            for sample in target.samples:
+                await target.parse(*sample)
+    finally:
+        sys.setprofile(None)
+
+    assert {path.stem for path in MODULES if str(path) not in reached} - NOT_PARSERS == set()

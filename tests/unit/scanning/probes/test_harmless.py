@@ -1,0 +1,232 @@
+"""What a scan sends, and leaves out, unless it is intrusive."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+from xmlrpc.client import ServerProxy
+
+import pytest
+
+from benchmarks.scan.hosts import CACHE
+from runlane.scanning.probes import (
+    banners,
+    handshakes,
+    identification,
+    netcheck,
+    portprobe,
+    webcheck,
+    webcrawl,
+    webprobe,
+)
+from runlane.scanning.probes.job import ProbeResult
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_harmless, may_send_to
+from runlane.scanning.tools.urls import parse_url
+from tests.support.ports import free_port
+from tests.support.scanner.probe_servers import Reply, page, run_job, serve_http
+from tests.support.servers.daemons import run_daemon
+from tests.support.tcp import serve_tcp
+from tests.support.waiting import until
+
+HOST = "127.0.0.1"
+ACTIONS = (
+    *(
+        "/index.html?processname=a&action=clearlog",
+        "/?do=x",
+        "/?page=neustart",
+        "/status?id=1&run=1",
+        "/?v=1",
+    ),
+    *("/jobs/1/loeschen", "/jobs/1/retry/", "/jobs/1/archive", "/jobs/1/backup/", "/jobs/1/retry.json"),
+    *("/%E5%86%8D%E8%B5%B7%E5%8B%95", "/redemarrer.html", "/cgi-bin/luci.cgi", "/relay/1", "/users-sync"),
+    *("/run.php/logo.png", "/app.js?cmd=wipe", "/about;drain", "/backup", "/vaciar/todo/1"),
+)
+STATIC = {"Last-Modified": "Mon, 05 Jan 2026 10:00:00 GMT", "ETag": '"1"'}
+
+
+async def scan_site(port: int, **options: Any) -> tuple[list[Mapping[str, object]], ProbeResult]:
+    """Run all web probes, and return the findings and the crawler's result."""
+    target = {"host": HOST, "port": port, "url": f"http://{HOST}:{port}/"}
+    await run_job(webprobe.run_job, target, **options)
+    _, crawl = await run_job(webcrawl.run_job, target, **options)
+    return (await run_job(webcheck.run_job, target, **options))[0], crawl
+
+
+@pytest.mark.parametrize("target", ACTIONS)
+def test_unknown_url_is_not_harmless(target: str) -> None:
+    assert not is_harmless(parse_url(f"http://about.test{target}"))
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        *(
+            "/",
+            "/About-Us/",
+            "/de/news/2025?page=2",
+            "/index.php?id=7&lang=pt-BR",
+            "/backup/",
+            "/api/v1/users",
+        ),
+        *("/lib/jquery-3.7.1/jquery.min.js?ver=3.7.1", "/_next/static/a~b.css?1f3a", "/x/.env.local"),
+    ],
+)
+def test_known_url_is_harmless(target: str) -> None:
+    assert is_harmless(parse_url(f"http://app.test{target}"))
+
+
+@pytest.mark.parametrize(
+    "pages",
+    [
+        *(
+            pytest.param({"/": page(markup.format("/neustart/jetzt"))}, id=markup)
+            for markup in (
+                *("<a href={}>", "<iframe src={}>", "<script src={}></script>", "<img src={}>"),
+                *("<form action={}>", "<link rel=icon href={}>"),
+                "<title>Shop</title><meta http-equiv=refresh content='9;url={}'>",
+            )
+        ),
+        {"/": page("<a href=/about>"), "/about": Reply(status=302, headers={"Location": "/neustart"})},
+        {"/": page("<a href=/neustart.html>")},
+        {"/": page("<a href=/neustart/>", STATIC)},
+        {"/robots.txt": Reply(b"Disallow: /neustart/")},
+        {"/robots.txt": Reply(b"Sitemap: /neustart")},
+        {"/sitemap.xml": Reply(b"<urlset><loc>/?do=neustart</loc></urlset>")},
+    ],
+)
+async def test_action_is_not_requested_however_it_is_linked(pages: dict[str, Reply]) -> None:
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        _, crawl = await scan_site(server.port, only=["directory-listing", "exposed-env"])
+
+    assert crawl.reason in (None, "withheld")
+    assert "/.env" in server.targets
+    assert [target for target in server.targets if "neustart" in target] == []
+
+
+@pytest.mark.parametrize(
+    ("pages", "target"),
+    [
+        ({"/sitemap.xml": Reply(b"<urlset><loc>/spring-sale</loc></urlset>")}, "/spring-sale"),
+        ({"/": page("<a href=onboarding.html>", STATIC)}, "/onboarding.html"),
+        ({"/": page("<title>Index of /</title><a href=payroll/>")}, "/payroll/.env"),
+        ({"/": Reply(status=302, headers={"Location": "/crm/start"})}, "/crm/.env"),
+        ({"/": page("<a href=crm.html>", STATIC), "/robots.txt": Reply(b"Disallow: /crm.html")}, "/crm.html"),
+        ({"/": page("<script src=/crm/main.js></script>")}, "/crm/.env"),
+    ],
+)
+async def test_url_is_requested_if_the_site_shows_it_to_be_harmless(
+    pages: dict[str, Reply], target: str
+) -> None:
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        _, crawl = await scan_site(server.port, only=["exposed-env"])
+
+    assert target in server.targets
+    assert crawl.reason != "withheld"
+
+
+@pytest.mark.parametrize("intrusive", [False, True])
+async def test_link_is_either_followed_or_reported_as_withheld(intrusive: bool) -> None:
+    async with serve_http(lambda _: page("<a href=/angebote?token=hunter2>")) as server:
+        _, crawl = await scan_site(server.port, only=["exposed-env"], intrusive=intrusive)
+
+    assert ("/angebote?token=hunter2" in server.targets) is intrusive
+    assert (crawl.complete, crawl.reason, crawl.error) == (
+        (True, None, None)
+        if intrusive
+        else (False, "withheld", "Links that were not followed: 1, such as /angebote?…")
+    )
+
+
+async def test_earlier_finding_is_rechecked_only_in_a_harmless_page() -> None:
+    pages = {"/": page("<title>Shop</title>"), "/sitemap.xml": Reply(b"<urlset><loc>/sale</loc></urlset>")}
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        origin = f"http://{HOST}:{server.port}"
+        known = [f"stack-trace {origin}/{name}" for name in ("sale", "neustart")]
+        target = {"host": HOST, "port": server.port, "url": f"{origin}/", "known_findings": known}
+        _, result = await run_job(webcheck.run_job, target, only=["stack-trace"])
+
+    assert "/neustart" not in server.targets
+    assert result.coverage["inconclusive"] == [f"{origin}/neustart"]
+
+
+@pytest.mark.slow
+async def test_scan_does_not_operate_supervisor(tmp_path: Path) -> None:
+    path = os.pathsep.join([*os.get_exec_path(), str(CACHE / "python/bin")])
+    program = shutil.which("supervisord", path=path) or pytest.skip("supervisord is not installed.")
+    port, log = free_port(), tmp_path / "running.log"
+    (tmp_path / "supervisord.conf").write_text(
+        f"[supervisord]\n[inet_http_server]\nport={HOST}:{port}\n"
+        "[rpcinterface:supervisor]\n"
+        "supervisor.rpcinterface_factory=supervisor.rpcinterface:make_main_rpcinterface\n"
+        f"[program:running]\ncommand=sh -c 'echo kept; exec cat'\nstdout_logfile={log}\n"
+        "[program:stopped]\ncommand=cat\nautostart=false\n"
+    )
+    with run_daemon([program, "-n", "-s", "-c", "supervisord.conf"], tmp_path, (HOST, port)):
+        await until(lambda: log.exists() and log.read_text())
+        findings, _ = await scan_site(port)
+        with ServerProxy(f"http://{HOST}:{port}/RPC2") as rpc:
+            stopped: Any = rpc.supervisor.getProcessInfo("stopped")
+
+    assert "supervisor-no-auth" in [each["check"] for each in findings]
+    assert (log.read_text(), bool(stopped["start"])) == ("kept\n", False)
+
+
+async def record_payloads(port: int, monkeypatch: pytest.MonkeyPatch) -> tuple[list[bytes], ProbeResult]:
+    """Scan a service that never answers. Return what it got, and the port scan's result."""
+    monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 0.7)
+    monkeypatch.setattr(identification, "REPLY_TIMEOUT_S", 0.1)
+    payloads = []
+
+    async def swallow(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        if data := await reader.read(4_096):
+            payloads.append(data)
+        await reader.read()
+
+    async with serve_tcp(swallow, port=port):
+        [record], result = await run_job(portprobe.run_job, {"host": HOST}, ports=port)
+        assert "service" not in record
+        if may_send_to(port, None):
+            _, checked = await run_job(netcheck.run_job, {"host": HOST, "port": port})
+            assert checked.reason == "withheld"
+    return payloads, result
+
+
+async def test_silent_service_gets_only_tls_and_http(monkeypatch: pytest.MonkeyPatch) -> None:
+    payloads, result = await record_payloads(port := free_port(), monkeypatch)
+
+    assert {each[:2] for each in payloads} <= {b"\x16\x03", b"OP"}
+    assert (result.reason, str(port) in str(result.error)) == ("withheld", True)
+
+
+async def test_device_port_gets_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = free_port()
+    monkeypatch.setattr(identification, "LISTEN_ONLY_PORTS", {port})
+    monkeypatch.setattr("runlane.scanning.tools.harmless.LISTEN_ONLY_PORTS", {port})
+
+    payloads, result = await record_payloads(port, monkeypatch)
+
+    assert (payloads, result.reason) == ([], "withheld")
+
+
+@pytest.mark.parametrize("port", [102, 104, 179, 502, 515, 789, 2404, 9100, 20000, 44818])
+def test_device_port_needs_a_known_protocol(port: int) -> None:
+    assert [may_send_to(port, each) for each in (None, "printer", "ssh")] == [False, False, True]
+
+
+def test_no_check_or_probe_is_meant_for_a_listen_only_port() -> None:
+    users: list[Any] = [*identification.PROBES, *(each for each in builtin_checks().values() if not each.udp)]
+
+    assert LISTEN_ONLY_PORTS.isdisjoint(port for each in users for port in each.ports)
+
+
+def test_built_in_requests_other_than_get_are_known_queries() -> None:
+    """Add a check here only after confirming in the product's documentation that its request only reads."""
+    assert {
+        check.id
+        for check in builtin_checks().values()
+        if check.http and check.http.method != "GET" and not check.default_login
+    } == {"etcd-no-auth", "graphql-introspection", "neo4j-no-auth", "rclone-no-auth", "webdav-no-auth"}

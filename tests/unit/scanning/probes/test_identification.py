@@ -1,0 +1,108 @@
+"""Identification of services on other ports than their usual ones."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from runlane.core.errors import Invalid
+from runlane.scanning.probes import banners, portprobe, recog
+from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.technologies import find_technologies
+from runlane.scanning.tools.urls import parse_url
+from tests.support.ports import free_port
+from tests.support.scanner.probe_servers import run_job, server_context
+from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_valkey
+from tests.support.tcp import serve_tcp
+
+HOST = "127.0.0.1"
+
+
+@pytest.fixture(autouse=True)
+def _short_wait_for_greetings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
+
+
+async def identify(port: int, **options: object) -> tuple[object, ...]:
+    (record,), _ = await run_job(portprobe.run_job, {"host": HOST}, ports=port, **options)
+    return record.get("service"), record.get("product"), record["tls"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "service", "product"),
+    [
+        ("memcached -u nobody -l {host} -p {port}", "memcached", "Memcached"),
+        ("mosquitto -p {port}", "mqtt", None),
+        ("beanstalkd -l {host} -p {port}", "beanstalkd", None),
+        ("microsocks -i {host} -p {port}", "socks5", None),
+        ("slapd -d 0 -f empty -h ldap://{host}:{port}", "ldap", None),
+    ],
+)
+async def test_silent_server(tmp_path: Path, command: str, service: str, product: str | None) -> None:
+    port = free_port()
+    program, *arguments = command.format(host=HOST, port=port).split()
+    (tmp_path / "empty").touch()
+    with run_daemon([require_program(program), *arguments], tmp_path, (HOST, port)):
+        assert await identify(port) == (service, product, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("password", "product"), [("", "Valkey"), ("secret", None)])
+async def test_valkey(tmp_path: Path, password: str, product: str | None) -> None:
+    with run_valkey(tmp_path, (HOST, port := free_port()), "--requirepass", password):
+        assert await identify(port) == ("redis", product, False)
+
+
+@pytest.mark.slow
+async def test_name_server(tmp_path: Path) -> None:
+    with run_nsd(tmp_path, (HOST, port := free_port()), {"test": ""}):
+        assert await identify(port, intrusive=True) == ("domain", "NSD", False)
+
+
+@pytest.mark.parametrize(
+    ("greeting", "reply", "expected"),
+    [
+        (b"* OK Dovecot ready.\r\n", b"", ("imap", "Dovecot", True)),
+        (b"", b"HTTP/1.1 200 OK\r\n\r\n", ("http", None, True)),
+        (b"", b"-NOAUTH Authentication required.\r\n", ("redis", None, True)),
+    ],
+)
+async def test_protocol_inside_tls(tmp_path: Path, greeting: bytes, reply: bytes, expected: object) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(greeting)
+        await reader.readline()
+        writer.write(reply)
+
+    async with serve_tcp(respond, tls=server_context(tmp_path)) as port:
+        assert await identify(port) == expected
+
+
+async def test_echo_is_not_mistaken_for_a_protocol() -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        request = await reader.read(4_096)
+        writer.write(b"" if request.startswith(b"\x16") else request)
+
+    async with serve_tcp(echo) as port:
+        assert await identify(port) == (None, None, False)
+
+
+def test_recog_names_products_that_are_not_built_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    document = """<fingerprints><fingerprint pattern="[[:alpha:]]"/>
+      <fingerprint pattern="^(?:acme|nginx)/(.+)$" flags="REG_ICASE">
+        <param pos="0" name="service.product" value="Acme"/><param pos="1" name="service.version"/>
+      </fingerprint></fingerprints>"""
+    with pytest.raises(Invalid, match="RUNLANE_RECOG_DIR"):
+        recog.read_fingerprints(tmp_path)
+    for name, _ in recog.SOURCES.values():
+        (tmp_path / name).write_text(document)
+    fingerprints, skipped = recog.read_fingerprints(tmp_path)
+    monkeypatch.setattr(recog, "FINGERPRINTS", fingerprints)
+
+    assert skipped == len(recog.SOURCES)
+    assert banners.identify("SSH-2.0-ACME/1.2") == banners.describe_software("ssh", "Acme", "1.2")
+    for name in ("Acme", "nginx"):
+        response = WebResponse(
+            parse_url("http://a.test/"), 200, {"server": f"{name}/3"}, (), b"", False, 0, None
+        )
+        assert find_technologies([response]) == [{"name": name, "version": "3"}]

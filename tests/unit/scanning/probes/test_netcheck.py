@@ -1,0 +1,187 @@
+"""TLS detection and service checks against nginx, Valkey and scripted mail servers."""
+
+import asyncio
+import itertools
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from runlane.scanning.probes import banners, handshakes, netcheck, portprobe
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.records import parse_finding_record
+from tests.support.ports import free_port
+from tests.support.scanner.probe_servers import run_job, server_context
+from tests.support.servers.certificates import nginx_certificate
+from tests.support.servers.daemons import run_valkey
+from tests.support.servers.nginx import run_nginx
+from tests.support.tcp import forward, serve_tcp
+
+TLS_CHECK_IDS = {check.id for check in builtin_checks().values() if check.detector == "tls"}
+WEAK_CIPHERS = "ssl_ciphers DEFAULT:@SECLEVEL=0;"
+Targets = dict[str, dict[str, Any]]
+
+
+@pytest.fixture(autouse=True)
+def short_banner_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.01)
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Targets]:
+    folder = tmp_path_factory.mktemp("tls")
+    valid = nginx_certificate(folder, "app.test", "*.Shop.test")
+    servers = {
+        "valid": valid,
+        "expired": nginx_certificate(folder, "app.test", days=-1),
+        "expiring": nginx_certificate(folder, "other.test", days=3),
+        "self-signed": nginx_certificate(folder, "app.test", self_signed=True),
+        "only 1.0": f"{valid} ssl_protocols TLSv1; {WEAK_CIPHERS}",
+        "all versions": f"{valid} ssl_protocols TLSv1 TLSv1.1 TLSv1.2 TLSv1.3; {WEAK_CIPHERS}",
+        "1.0 unusable": f"{valid} ssl_protocols TLSv1 TLSv1.2; ssl_ciphers DEFAULT:@SECLEVEL=2;",
+        "rejecting": "ssl_reject_handshake on;",
+        "client certificate": nginx_certificate(folder, "app.test", days=-1)
+        + "ssl_protocols TLSv1.2; ssl_conf_command VerifyMode Require;",
+        "plain": "",
+    }
+    port = free_port("0.0.0.0")  # noqa: S104
+    targets = {name: {"address": f"127.0.1.{n}", "port": port} for n, name in enumerate(servers, 1)}
+    config = "ssl_protocols TLSv1.2 TLSv1.3;" + "".join(
+        f"server {{ listen {targets[name]['address']}:{port} {'ssl' if text else ''}; {text} }}"
+        for name, text in servers.items()
+    )
+    with run_nginx(folder, config):
+        yield targets
+
+
+async def check(only: Collection[str] = TLS_CHECK_IDS, **target: Any) -> tuple[dict[str, str | None], Any]:
+    records, done = await run_job(
+        netcheck.run_job, {"host": "app.test", "address": "127.0.0.1", **target}, only=[*only]
+    )
+    return {finding.check: finding.evidence for finding in map(parse_finding_record, records)}, done
+
+
+@pytest.mark.parametrize(
+    ("site", "expected"),
+    [
+        ("valid", set()),
+        ("plain", set()),
+        ("1.0 unusable", set()),
+        ("expired", {"tls-expired"}),
+        ("expiring", {"tls-expiring", "tls-name-mismatch"}),
+        ("self-signed", {"tls-self-signed"}),
+        ("only 1.0", {"tls-obsolete-version"}),
+        ("client certificate", {"tls-expired"}),
+    ],
+)
+async def test_tls_findings(sites: Targets, site: str, expected: set[str]) -> None:
+    found, done = await check(**sites[site])
+
+    assert found.keys() == expected
+    assert (done.reason, done.reachable) == (None, True)
+    assert set(done.coverage["ruled_out" if site == "plain" else "checks"]) >= TLS_CHECK_IDS
+
+
+async def test_obsolete_versions_are_found_beside_current_ones(sites: Targets) -> None:
+    found, _ = await check(**sites["all versions"])
+
+    assert found == {"tls-obsolete-version": "Accepted versions: TLSv1, TLSv1.1"}
+
+
+@pytest.mark.parametrize(
+    ("host", "matches"),
+    [("a.shop.test", True), ("127.0.1.1", True), ("shop.test", False), ("a.b.shop.test", False)],
+)
+async def test_name_matching(sites: Targets, host: str, matches: bool) -> None:
+    found, _ = await check(**sites["valid"], host=host)
+
+    assert list(found) == ([] if matches else ["tls-name-mismatch"])
+
+
+async def test_rejected_handshake_is_inconclusive(sites: Targets) -> None:
+    found, done = await check(**sites["rejecting"])
+
+    assert (found, done.reason, done.coverage["checks"]) == ({}, JobReason.TLS_REJECTED, [])
+
+
+@pytest.mark.parametrize("is_limited", [True, False])
+async def test_disconnect_declines_a_version_only_if_others_work(sites: Targets, is_limited: bool) -> None:
+    site, connections = sites["all versions"], itertools.count()
+
+    async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_over_limit = next(connections) > 0 and is_limited
+        hello = await reader.read(4_096)
+        if hello[9:11] == b"\x03\x03" and not is_over_limit:
+            reader.feed_data(hello)
+            await forward(reader, writer, site["address"], site["port"])
+
+    async with serve_tcp(proxy) as port:
+        found, done = await check(["tls-obsolete-version"], port=port, tls=True)
+
+    assert (found, done.coverage["checks"]) == ({}, [] if is_limited else ["tls-obsolete-version"])
+
+
+async def test_dropped_handshake_is_inconclusive() -> None:
+    async with serve_tcp(lambda reader, _: reader.read(1)) as port:
+        found, done = await check(port=port, tls=True)
+
+    assert (found, done.reason, done.coverage["checks"]) == ({}, JobReason.UNREACHABLE, [])
+
+
+@pytest.mark.parametrize(
+    ("site", "is_tls", "subject"),
+    [
+        ("only 1.0", True, "app.test"),
+        ("client certificate", True, "app.test"),
+        ("rejecting", True, None),
+        ("plain", False, None),
+    ],
+)
+async def test_port_scan_detects_tls(sites: Targets, site: str, is_tls: bool, subject: str | None) -> None:
+    target = {"host": "app.test", "address": sites[site]["address"]}
+    record: Any
+    (record,), _ = await run_job(portprobe.run_job, target, ports=sites[site]["port"])
+
+    assert (record["tls"], (record["certificate"] or {}).get("subject_cn")) == (is_tls, subject)
+
+
+@pytest.mark.parametrize(
+    "dialogue",
+    [
+        [],  # implicit TLS
+        [b"220-mail ESMTP\r\n220 ready", b"250-mail\r\n250 STARTTLS", b"220 go"],
+        [b"220 (vsFTPd 3.0.3)", b"234 go"],
+        [b"* OK ready", b"a OK go"],
+        [b"+OK ready", b"+OK go"],
+    ],
+)
+async def test_certificates_of_other_protocols_are_checked(tmp_path: Path, dialogue: list[bytes]) -> None:
+    context = server_context(tmp_path, days=-1)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for number, reply in enumerate(dialogue):
+            if number:
+                await reader.readuntil(b"\r\n")
+            writer.write(reply + b"\r\n")
+        if dialogue:
+            await writer.start_tls(context)
+
+    async with serve_tcp(serve, tls=None if dialogue else context) as port:
+        found, _ = await check(port=port)
+
+    assert found.keys() == {"tls-expired", "tls-self-signed"}
+
+
+@pytest.mark.parametrize(("password", "expected"), [("", ["redis-no-auth"]), ("secret", [])])
+async def test_valkey_without_a_password_is_a_finding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, password: str, expected: list[str]
+) -> None:
+    monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 0.05)
+    port = free_port()
+    with run_valkey(tmp_path, ("127.0.0.1", port), "--requirepass", password):
+        found, done = await check(["redis-no-auth"], port=port)
+
+    assert list(found) == expected
+    assert "redis-no-auth" in done.coverage["checks"]

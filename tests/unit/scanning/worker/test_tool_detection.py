@@ -1,0 +1,71 @@
+"""Detection of browsers that are installed but cannot take screenshots."""
+
+from pathlib import Path
+
+import pytest
+
+from runlane.local.doctor.host import check_toolsets
+from runlane.scanning.worker import tool_detection
+from runlane.scanning.worker.children import Launcher
+from runlane.scanning.worker.tool_detection import DetectedTools, detect_tools
+from runlane.settings import Settings
+
+VERSION = '[ "$1" = --version ] && echo Chromium 1.2.3 && exit 0\n'
+NO_SANDBOX = VERSION + "printf '[FATAL:zygote] No usable sandbox!\\n%2000s' trace >&2; kill -TRAP $$"
+
+
+@pytest.fixture(autouse=True)
+def isolated_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+
+async def detect(folder: Path, scripts: dict[str, str]) -> DetectedTools:
+    for name, script in scripts.items():
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
+    async with Launcher() as launcher:
+        return await detect_tools({"probe": 1, "browser": 2}, launcher, folder / "work")
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        (NO_SANDBOX, "No usable sandbox!"),
+        ("echo Install the snap first. >&2; exit 1", "Install the snap first."),
+        (VERSION + "exit 0", "code 0 and no result"),
+    ],
+    ids=["no_sandbox", "snap_stub", "cannot_write_screenshot"],
+)
+async def test_broken_browser_is_disabled_with_reason_and_remedy(
+    tmp_path: Path, script: str, reason: str
+) -> None:
+    tools = await detect(tmp_path, {"chromium": script})
+
+    assert (tools.slots, tools.paths, tools.versions) == ({"probe": 1}, {}, {})
+    assert reason in tools.disabled["browser"]
+    assert "chromium-sandbox" in tools.disabled["browser"]
+
+
+async def test_slow_browser_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tool_detection, "SELF_TEST_TIMEOUT_S", 1.0)
+
+    tools = await detect(tmp_path, {"chromium": VERSION + "exec /bin/sleep 600"})
+
+    assert tools.slots == {"probe": 1, "browser": 2}
+
+
+async def test_working_browser_is_preferred_to_broken_one(tmp_path: Path) -> None:
+    tools = await detect(tmp_path, {"chromium": NO_SANDBOX, "google-chrome": VERSION + "echo x > page.png"})
+
+    assert tools.slots == {"probe": 1, "browser": 2}
+    assert tools.paths == {"chromium-headless-shell": str(tmp_path / "google-chrome")}
+    assert tools.versions == {"screenshot": "1.2.3"}
+    assert list((tmp_path / "work").iterdir()) == []
+
+
+async def test_doctor_reports_same_reason_as_worker(tmp_path: Path) -> None:
+    tools = await detect(tmp_path, {"chromium": NO_SANDBOX})
+
+    details = {check.name: check.detail for check in await check_toolsets(Settings.load())}
+
+    assert details["optional browser"] == f"Disabled: {tools.disabled['browser']}"
