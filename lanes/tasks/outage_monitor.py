@@ -13,6 +13,7 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
 from lanes.outages import is_transient
+from runlane.bridge.bus.leadership import WRITE_NOTHING
 from runlane.clients import temporal
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, open_pool
@@ -26,8 +27,6 @@ PROBE_TIMEOUT_S: Final = 5.0
 
 POSTGRESQL: Final = "postgresql"
 TEMPORAL: Final = "temporal"
-
-_WRITE_NOTHING: Final = "UPDATE bus_state SET epoch = epoch WHERE false"  # Fails if the server is read-only.
 
 Probe = Callable[[], Awaitable[object]]
 
@@ -48,7 +47,7 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
     client = await temporal.connect(settings.temporal, lazy=True)
     probes: Mapping[str, Probe] = {
-        POSTGRESQL: lambda: pool.execute(_WRITE_NOTHING, timeout=PROBE_TIMEOUT_S),
+        POSTGRESQL: lambda: pool.execute(WRITE_NOTHING, timeout=PROBE_TIMEOUT_S),
         TEMPORAL: lambda: client.workflow_service.get_system_info(
             GetSystemInfoRequest(), timeout=timedelta(seconds=PROBE_TIMEOUT_S)
         ),

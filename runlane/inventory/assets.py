@@ -3,6 +3,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -11,6 +12,7 @@ import orjson
 from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
+from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
@@ -328,3 +330,27 @@ def _by_run(
         if job.target_id in targets:
             grouped.setdefault((job.workspace_id, job.run_id), set()).add(job.target_id)
     return [(workspace_id, run_id, sorted(ids)) for (workspace_id, run_id), ids in sorted(grouped.items())]
+
+
+# A name gets no address, because later scans would connect to it. `least` ignores NULL and future times.
+_INSERT_IMPORTED: Final = """
+INSERT INTO assets (workspace_id, run_id, target_id, value, network_id, addresses, first_seen, last_seen)
+SELECT $1, $2, t.id, u.host, t.network_id,
+       CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.host::inet] END,
+       least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
+FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen)
+JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
+ORDER BY u.host
+ON CONFLICT (workspace_id, path) DO NOTHING
+RETURNING id, target_id, value
+"""
+
+
+async def insert_imported(
+    conn: Connection, workspace_id: UUID, run_id: UUID, hosts: Sequence[tuple[UUID, str, datetime | None]]
+) -> list[Envelope]:
+    """Create the missing assets of `(target id, host, time seen)` entries, and return their events."""
+    rows = await conn.fetch(_INSERT_IMPORTED, workspace_id, run_id, *zip(*hosts, strict=True))
+    return await run_in_thread(
+        workspace_id, lambda: [asset_discovered(workspace_id, run_id, *row) for row in rows]
+    )

@@ -13,6 +13,9 @@ LEASE: Final = timedelta(seconds=10)
 TRANSACTION_TIMEOUT: Final = timedelta(seconds=20)
 """A leader that freezes in a transaction keeps the lease's row locked until the server ends its session."""
 
+WRITE_NOTHING: Final = "UPDATE bus_state SET epoch = epoch WHERE false"
+"""Fails if the server is read-only, when no relay can lead."""
+
 # A lease whose session has ended is free at once, so that a crash or restart causes no delay.
 _ACQUIRE: Final = """
 UPDATE bus_state SET leader_id = $1, leader_pid = pg_backend_pid(), leader_until = clock_timestamp() + $2

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+import asyncpg
 from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -314,6 +315,26 @@ WHERE h.workspace_id = $1 AND h.closed_at IS NULL
   AND EXISTS (SELECT FROM run_targets r WHERE r.run_id = h.id AND r.target_id = $2)
 ORDER BY h.id
 """
+
+
+async def set_network(
+    conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
+) -> None:
+    """Put a locked target and its assets in a network. Raise `target.duplicate` if it already has either."""
+    rows = (
+        update(targets).filter_by(workspace_id=workspace_id, id=target.id),
+        update(assets).filter_by(workspace_id=workspace_id, target_id=target.id),
+    )
+    try:
+        for statement in rows:
+            await query.execute(conn, statement.values(network_id=network_id))
+    except asyncpg.UniqueViolationError as error:
+        detail = (
+            f"The destination network already has target '{target.value}' or some of its hosts. "
+            "Delete them there, or delete this target and create it in that network."
+        )
+        raise Conflict(detail, code="target.duplicate") from error
+    await overlaps.request_recount(conn, [(workspace_id, target.id)])
 
 
 async def delete_target(

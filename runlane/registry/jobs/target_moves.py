@@ -14,10 +14,16 @@ from runlane.core.errors import Conflict
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found
-from runlane.db.tables import assets, jobs, targets
+from runlane.db.tables import jobs, targets
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space
-from runlane.inventory.targets.service import NOT_FOUND_HINT, OPEN_RUNS, TargetRow, select_targets
+from runlane.inventory.targets.service import (
+    NOT_FOUND_HINT,
+    OPEN_RUNS,
+    TargetRow,
+    select_targets,
+    set_network,
+)
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.scanning.tools.targets import (
     parse_target,
@@ -75,13 +81,7 @@ async def move_target(
     if await overlaps.hand_over_assets(conn, workspace_id, target_id) and runs:
         detail = f"Target '{target.value}' shares hosts with another target. Move it when its scan has ended."
         raise Conflict(detail, code="target.busy")
-    move = update(targets).where(targets.c.id == target_id).values(network_id=space.network_id)
-    try:
-        await query.execute(conn, move)
-    except asyncpg.UniqueViolationError as error:
-        detail = f"Target '{target.value}' already exists in the destination network."
-        raise Conflict(detail, code="target.duplicate") from error
-    await _move_assets(conn, workspace_id, target, space.network_id)
+    await set_network(conn, workspace_id, target, space.network_id)
     move_jobs = update(jobs).where(query.any_of(jobs.c.id, (job["id"] for job in live_jobs)))
     await query.execute(conn, move_jobs.values(network_id=space.network_id, dispatch_id=None))
     await commands.nudge_runs(conn, runs)
@@ -95,21 +95,6 @@ async def move_target(
     )
     await record_audit(conn, audit, entry)
     return replace(target, network_id=space.network_id)
-
-
-async def _move_assets(
-    conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
-) -> None:
-    move = update(assets).filter_by(workspace_id=workspace_id, target_id=target.id)
-    try:
-        await query.execute(conn, move.values(network_id=network_id))
-    except asyncpg.UniqueViolationError as error:
-        detail = (
-            f"The destination network already has hosts of target '{target.value}'. "
-            "Delete the target and create it in that network, or delete those hosts."
-        )
-        raise Conflict(detail, code="target.duplicate") from error
-    await overlaps.request_recount(conn, [(workspace_id, target.id)])
 
 
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:

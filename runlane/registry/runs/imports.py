@@ -32,7 +32,7 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches, job_attempts, job_histories, jobs, run_steps, workers
-from runlane.inventory.events import asset_discovered
+from runlane.inventory.assets import insert_imported
 from runlane.inventory.targets.host_targets import find_host_targets, outermost_hosts
 from runlane.inventory.targets.networks import AddressSpace, get_address_space
 from runlane.inventory.targets.overlaps import lock_for_addition
@@ -116,19 +116,6 @@ class _Job:
 _INSERT_RUN_TARGETS: Final = """
 INSERT INTO run_targets (workspace_id, run_id, target_id)
 SELECT DISTINCT $1::uuid, $2::uuid, unnest($3::uuid[])
-"""
-
-# A name gets no address, because later scans would connect to it. `least` ignores NULL and future times.
-_INSERT_ASSETS: Final = """
-INSERT INTO assets (workspace_id, run_id, target_id, value, network_id, addresses, first_seen, last_seen)
-SELECT $1, $2, t.id, u.host, t.network_id,
-       CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.host::inet] END,
-       least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
-FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen)
-JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
-ORDER BY u.host
-ON CONFLICT (workspace_id, path) DO NOTHING
-RETURNING id, target_id, value
 """
 
 _INSERT_JOBS: Final = f"""
@@ -313,11 +300,7 @@ async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_
     # A workflow that adopts an already running run first finalizes the jobs in progress.
     await mark_running(conn, run_id)
     if hosts := [(job.target_id, job.host, job.observed_at) for job in planned if job.target_id and job.host]:
-        rows = await conn.fetch(_INSERT_ASSETS, workspace_id, run_id, *zip(*hosts, strict=True))
-        events = await run_in_thread(
-            workspace_id, lambda: [asset_discovered(workspace_id, run_id, *row) for row in rows]
-        )
-        await outbox.insert(conn, events)
+        await outbox.insert(conn, await insert_imported(conn, workspace_id, run_id, hosts))
     return run_id
 
 

@@ -1,0 +1,113 @@
+"""The code map and the table owners in the documentation hold for the code."""
+
+import ast
+import re
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from itertools import chain
+from pkgutil import iter_modules
+
+import pytest
+from sqlalchemy import Table
+
+from runlane.db import tables
+from tests.support.paths import ROOT
+
+TOP_LEVEL = ("api", "lanes", "workflows", "activities")
+SQL_WRITE = re.compile(
+    r"\b(?:(?:INSERT|MERGE) INTO|UPDATE|DELETE FROM|TRUNCATE(?: TABLE)?)\s+(?:ONLY |public\.)?(\w+)", re.I
+)
+WRITERS = {"insert", "update", "delete", "copy_to_table", "copy_records_to_table"}
+TABLES = tables.metadata.tables
+
+
+def read_rows(page: str, heading: str) -> list[list[list[str]]]:
+    """Return the names in backticks of each cell, for each table row in a section of a page."""
+    section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    rows = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| `")]
+    return [[re.findall(r"`(.+?)`", cell) for cell in row] for row in rows]
+
+
+def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
+    """Return the tables that a module writes to. `names` are its globals, which include assembled SQL."""
+
+    def find_tables(tree: ast.AST) -> Iterator[str]:
+        for node in ast.walk(tree):
+            match node:
+                case ast.Name(id=name) if isinstance(table := names.get(name), Table):
+                    yield table.name
+                case ast.Attribute(value=ast.Name(id=module), attr=name):
+                    if isinstance(table := getattr(names.get(module), name, None), Table):
+                        yield table.name
+                case ast.Constant(value=str(name)) if name in TABLES:
+                    yield name
+
+    written: set[str] = set()
+    texts = []
+    parts = [node.body if isinstance(node, ast.ClassDef) else [node] for node in ast.parse(source).body]
+    for statement in chain(*parts):
+        nodes = list(ast.walk(statement))
+        docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            match node:
+                case ast.Constant(value=str(text)) if id(node) not in docstrings:
+                    texts += [text] if re.search("[A-Z]{3}|[$:]\\w", text) else []
+                case ast.Name(id=name, ctx=ast.Store()) if isinstance(text := names.get(name), str):
+                    texts.append(text)
+                case ast.Call(func=ast.Name(id=name), args=[target, *_]) if name in WRITERS:
+                    # A table in a variable may be any that the function mentions.
+                    written |= set(find_tables(target)) or set(find_tables(statement))
+                case ast.Call(func=ast.Attribute(value=target, attr=name), args=args) if name in WRITERS:
+                    written |= set(find_tables(args[0] if args else target))
+    return written | {name for text in texts for name in SQL_WRITE.findall(text) if name in TABLES}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "SQL = 'UPDATE jobs SET status = $1'",
+        "SQL = 'with gone as (delete from public.jobs where id = $1) select 1'",
+        "ASSEMBLED = f'INSERT INTO {NAME}'",
+        "def f(): return update(jobs)",
+        "def f(): return insert(tables.jobs)",
+        "def f(): return jobs.delete()",
+        "def f(session): session.update(jobs, status='failed')",
+        "def f():\n for table in [jobs]: delete(table)",
+        "def f(conn): conn.copy_records_to_table('jobs')",
+    ],
+)
+def test_each_way_to_write_is_found(source: str) -> None:
+    names = {"jobs": tables.jobs, "tables": tables, "ASSEMBLED": "INSERT INTO jobs"}
+    assert find_written_tables(source, names) == {"jobs"}
+
+
+def test_only_its_owner_writes_to_a_table() -> None:
+    rows = read_rows("docs/concepts/architecture.md", "Table owners")
+    owner_of_module = {module: row[0][0] for row in rows if len(row) == 2 for module in row[1]}
+    allowed = {(module, table) for row in rows if len(row) == 3 for module in row[0] for table in row[1]}
+    owners = {
+        table.name: owner_of_module[module.name]
+        for module in iter_modules(tables.__path__)
+        for table in vars(import_module(f"{tables.__name__}.{module.name}")).values()
+        if isinstance(table, Table)
+    }
+    crossings = set()
+    for path in (path for folder in ("runlane", *TOP_LEVEL) for path in (ROOT / folder).rglob("*.py")):
+        source = path.read_text()
+        module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+        if re.search(r"runlane\.db|asyncpg|\b(conn|pool)\.", source):
+            name = module.removeprefix("runlane.")
+            for table in find_written_tables(source, vars(import_module(module))):
+                if name.split(".")[0] not in (owners[table], "maintenance"):
+                    crossings.add((name, table))
+
+    assert owners.keys() == TABLES.keys()
+    assert crossings == allowed
+
+
+def test_code_map_has_one_row_per_package() -> None:
+    packages = [f"runlane/{path.parent.name}/" for path in (ROOT / "runlane").glob("*/__init__.py")]
+    expected = [*packages, *(f"{name}/" for name in (*TOP_LEVEL, "migrations", "sdk"))]
+
+    assert sorted(row[0] for row in read_rows("README.md", "Code map")) == sorted([name] for name in expected)
+    assert len(packages) + len([path for path in (ROOT / "runlane").iterdir() if path.is_file()]) <= 20
