@@ -37,7 +37,7 @@ from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.jobs.staging import scrub_rejections
 from runlane.registry.lifecycle.states import MAX_LOSSES, decide_transition
-from runlane.registry.policies import concurrency, rate_limits
+from runlane.registry.policies import rate_limits
 from runlane.registry.runs.job_counts import JobCount, count_decisions
 from runlane.scanning.tools import Category, ParsedRecords
 from runlane.scanning.tools.outcomes import JobReason, Outcome, sum_rejections
@@ -154,10 +154,6 @@ class ResultActivities:
                         conn, closed, is_lost=is_lost, finalized=decisions
                     )
             await rate_limits.nudge_waiting_runs(conn, list(endings))
-            if decisions:
-                await concurrency.nudge_waiters_if_closed(conn, list(endings))
-            else:  # The jobs were cancelled, which freed their capacity under job limits.
-                await concurrency.nudge_first_waiters(conn)
             keys = await finalization.discard_results(
                 conn, [body.result_id for body in bodies], list(endings)
             )

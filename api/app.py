@@ -25,13 +25,13 @@ from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
 from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
-from api.limits.routes import router as limits
 from api.members.routes import router as members
 from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
 from api.projects.routes import router as projects
+from api.rates.routes import router as rates
 from api.reports.routes import router as reports
 from api.rescans.routes import router as rescans
 from api.resources import open_resources
@@ -70,7 +70,7 @@ _ROUTERS: Final = (
     jobs,
     notifications,
     pauses,
-    limits,
+    rates,
     exclusions,
     blackouts,
     inventory,

@@ -26,7 +26,7 @@ TAGS: Final = {
     "jobs": "Inspect, cancel and rerun jobs, individually or in bulk operations.",
     "schedules": "Start runs on a cron expression or an interval.",
     "pauses": "Temporarily stop dispatching jobs.",
-    "limits": "Limit job concurrency, job start rate, and packets or requests per second.",
+    "rate-limits": "Limits on the packets or requests per second that scans send.",
     "exclusions": "Domains, hosts, networks and ports that must never be scanned.",
     "blackouts": "Time windows in which scanning is not allowed.",
     "workers": "Inspect, drain and revoke scan workers.",

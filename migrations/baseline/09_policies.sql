@@ -1,4 +1,4 @@
--- Pauses, job limits, rate limits, exclusions and blackout windows.
+-- Pauses, rate limits, exclusions and blackout windows.
 
 CREATE TABLE pauses (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -18,42 +18,6 @@ CREATE TABLE pauses (
 );
 CREATE UNIQUE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) NULLS NOT DISTINCT
   WHERE resumed_at IS NULL;
-
-CREATE TABLE limits (
-  id uuid PRIMARY KEY DEFAULT uuidv7(),
-  workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
-  toolset text,
-  max_in_progress integer CHECK (max_in_progress > 0),
-  per_minute integer CHECK (per_minute > 0),
-  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE NULLS NOT DISTINCT (workspace_id, toolset),
-  CHECK (workspace_id IS NOT NULL OR toolset IS NOT NULL),
-  CHECK (max_in_progress IS NOT NULL OR per_minute IS NOT NULL)
-);
-COMMENT ON TABLE limits IS 'A job limit for a workspace, a toolset in a workspace, or a toolset across the platform.';
-
-CREATE TABLE limit_claims (
-  limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
-  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  job_id uuid NOT NULL,
-  attempt integer NOT NULL,
-  claimed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  PRIMARY KEY (limit_id, job_id, attempt)
-);
-COMMENT ON TABLE limit_claims IS
-  'A claim that counts against a job limit; written and pruned under the row lock of the limit.';
-
-CREATE TABLE limit_waiters (
-  limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
-  workflow_id text NOT NULL,
-  priority smallint NOT NULL,
-  since timestamptz NOT NULL DEFAULT clock_timestamp(),
-  nudged_at timestamptz,
-  -- The waiter's workspace. Priorities are compared only within it.
-  fairness_key uuid NOT NULL,
-  PRIMARY KEY (limit_id, workflow_id)
-);
-COMMENT ON TABLE limit_waiters IS 'A workflow waiting for capacity under a job limit, served before newcomers.';
 
 CREATE TABLE rates (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

@@ -39,14 +39,14 @@ DECLARE
     assets, project_assets, ports, asset_services, urls, technologies, port_observations, http_responses,
     url_observations, screenshots, vulnerabilities, finding_activity, finding_counts,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,
-    limit_claims, rate_shares, rate_waiters, blackout_windows,
+    rate_shares, rate_waiters, blackout_windows,
     outbox_batches, audit_events, notification_rules, notification_mutes, notifications,
     integrations, integration_secrets, deliveries, delivery_attempts, delivery_windows,
     work_items, work_item_edges, work_item_details, work_attempts, work_starts, work_dead_letters, work_item_archive,
     knowledge_settings, knowledge_sources, knowledge_docs, knowledge_revisions, knowledge_nodes, knowledge_artifacts,
     knowledge_subjects, knowledge_names, knowledge_slots, knowledge_claims, knowledge_articles, service_coverage}';
   -- It also reads the platform's rows, which have no workspace.
-  shared text[] := '{tools, connectors, workflow_definitions, limits, rates, pauses, exclusions}';
+  shared text[] := '{tools, connectors, workflow_definitions, rates, pauses, exclusions}';
   -- It only reads its workspace's rows.
   read_only text[] := '{
     pending_scan_events, run_observations, daily_statistics, target_summaries, pending_summary_runs}';

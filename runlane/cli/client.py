@@ -68,7 +68,6 @@ _RESOURCES: Final = {
     "exclusions": ("Exclusion", "policy exclusion list"),
     "imports": ("Import", "run list --kind import"),
     "integrations": ("Integration", "alert integration list"),
-    "job-limits": ("Job limit", "policy limit list"),
     "keys": ("Key", "admin key list"),
     "lanes": ("Lane", "admin lane status"),
     "members": ("Member", "admin member list"),

@@ -101,7 +101,6 @@ login https://runlane.example.test
 policy exclusion create --host printer.lab.test --reason 'Fragile device'
 policy blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
 policy blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
-policy limit set --toolset probe --in-progress 20
 policy pause create --toolset probe --reason Maintenance
 policy pause delete --toolset probe
 policy rate set 100 --target lab.test

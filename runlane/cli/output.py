@@ -266,7 +266,7 @@ def print_all(path: str, columns: Sequence[Column], query: Query | None = None, 
 class ScopedCollection:
     """An API list that exists both per workspace and platform-wide.
 
-    For example, job limits are at `/v1/job-limits` and `/v1/platform/job-limits`.
+    For example, exclusions are at `/v1/exclusions` and `/v1/platform/exclusions`.
     """
 
     kind: str

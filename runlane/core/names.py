@@ -223,7 +223,6 @@ group_subject: Final = _subject_builder("group/")
 integration_subject: Final = _subject_builder("integration/")
 job_subject: Final = _subject_builder(JOB_PREFIX)
 lane_subject: Final = _subject_builder("lane/")
-limit_subject: Final = _subject_builder("limit/")
 network_subject: Final = _subject_builder("network/")
 notification_rule_subject: Final = _subject_builder("notification-rule/")  # Also used for mutes.
 notification_subject: Final = _subject_builder("notification/")

@@ -38,7 +38,6 @@ _WORKER: Final = "SELECT id FROM workers ORDER BY id"
 _RESTRICTIONS: Final[Mapping[str, ChangeSignal]] = {
     "/v1/pauses": ChangeSignal.NONE,
     "/v1/blackouts": ChangeSignal.ALWAYS,
-    "/v1/job-limits": ChangeSignal.ALWAYS,
     "/v1/rate-limits": ChangeSignal.ALWAYS,
     "/v1/exclusions": ChangeSignal.ALWAYS,
 }
@@ -94,7 +93,6 @@ class RandomOperator:
             self._pause_toolset: 2,
             self._pause_all: 1,
             self._add_blackout: 3,
-            self._limit: 2,
             self._rate: 2,
             self._exclude: 1,
             self._set_secret: 2,
@@ -154,15 +152,6 @@ class RandomOperator:
             "policy": self._rng.choice(["cancel", "cancel", "finish"]),
         }
         await self._restrict_temporarily("/v1/blackouts", Request("/v1/blackouts", window))
-
-    async def _limit(self) -> None:
-        toolset = self._rng.choice(self._toolsets)
-        limit = {
-            "toolset": toolset,
-            "max_in_progress": self._rng.randint(2, 6),
-            "per_minute": self._unique_number,
-        }
-        await self._restrict_temporarily("/v1/job-limits", Request("/v1/job-limits", limit, "PUT"))
 
     async def _rate(self) -> None:
         rate = {"target_id": self._lab_target, "per_second": self._unique_number}

@@ -42,7 +42,6 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         "/v1/integrations",
         {"kind": "webhook", "name": "tenants", "config": {"url": "https://hooks.example.com/tenants"}},
     ),
-    "limit_id": ("PUT", "/v1/job-limits", {"max_in_progress": 9}),
     "rate_id": ("PUT", "/v1/rate-limits", {"per_second": 9}),
     "name": ("PUT", "/v1/secrets/tenants-own", {"value": "long enough"}),
     "rule_id": ("PUT", "/v1/notifications/rules", {"name": "tenants"}),

@@ -57,8 +57,6 @@ class AuditAction(StrEnum):
     KNOWLEDGE_REMOVE = "knowledge.remove"
     LANE_PAUSE = "lane.pause"
     LANE_RESUME = "lane.resume"
-    LIMIT = "limit.set"
-    LIMIT_REMOVE = "limit.remove"
     MEMBER_PASSWORD_SET = "member.password_set"  # noqa: S105
     MEMBER_RECOVERY_CODE_USE = "member.recovery_code_use"
     MEMBER_RECOVERY_CODES_REPLACE = "member.recovery_codes_replace"
@@ -120,8 +118,6 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
             AuditAction.CONFIG_PROFILE_DELETE,
             AuditAction.EXCLUSION,
             AuditAction.EXCLUSION_REMOVE,
-            AuditAction.LIMIT,
-            AuditAction.LIMIT_REMOVE,
             AuditAction.NETWORK,
             AuditAction.NOTIFICATION_MUTE,
             AuditAction.NOTIFICATION_RULE,

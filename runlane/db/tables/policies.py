@@ -1,4 +1,4 @@
-"""Tables for restrictions on scanning: pauses, job and rate limits, exclusions and blackout windows."""
+"""Tables for restrictions on scanning: pauses, rate limits, exclusions and blackout windows."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
@@ -39,41 +39,6 @@ pauses = table(
         unique=True,
         nulls_equal=True,
     ),
-)
-
-# A job limit for a workspace, a toolset in a workspace, or a toolset across the platform.
-limits = table(
-    "limits",
-    uuid_pk(),
-    workspace_id(optional=True),
-    nullable("toolset", sa.Text),
-    nullable("max_in_progress", sa.Integer),
-    nullable("per_minute", sa.Integer),
-    created_at(),
-    unique("workspace_id", "toolset", nulls_equal=True),
-)
-
-# A claim that counts against a job limit; written and pruned under the row lock of the limit.
-limit_claims = table(
-    "limit_claims",
-    required("limit_id", sa.Uuid, sa.ForeignKey("limits.id", ondelete="CASCADE")),
-    workspace_id(),
-    required("job_id", sa.Uuid),
-    required("attempt", sa.Integer),
-    required("claimed_at", Timestamp, default=NOW),
-    sa.PrimaryKeyConstraint("limit_id", "job_id", "attempt"),
-)
-
-# A workflow waiting for capacity under a job limit, served before newcomers.
-limit_waiters = table(
-    "limit_waiters",
-    required("limit_id", sa.Uuid, sa.ForeignKey("limits.id", ondelete="CASCADE")),
-    required("workflow_id", sa.Text),
-    required("priority", sa.SmallInteger),
-    required("since", Timestamp, default=NOW),
-    nullable("nudged_at", Timestamp),
-    required("fairness_key", sa.Uuid),  # The workspace id. All workspaces share a platform limit's waiters.
-    sa.PrimaryKeyConstraint("limit_id", "workflow_id"),
 )
 
 # A per-second rate limit for a target, network or workspace, or (no workspace) for every target.

@@ -35,8 +35,7 @@ from runlane.registry.jobs.web_context import get_web_context
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb
-from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
-from runlane.registry.policies.concurrency import JobCapacity
+from runlane.registry.policies import blackouts, exclusions, fair_share, pauses, rate_limits
 from runlane.scanning.tools import Category, Toolset
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.workspaces.secrets import decrypt_secrets
@@ -99,8 +98,6 @@ SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_i
        t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
        CASE WHEN w.scope = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id,
-       EXISTS (SELECT FROM limits l
-               WHERE {concurrency.covers_sql("d.workspace_id", "t.toolset")}) AS is_limited,
        {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
        {rate_limits.applies_sql("d.workspace_id", "d.run_id", "s.tool_id")} AS has_rates,
@@ -187,8 +184,7 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     The batch's other jobs are requeued without using up a retry. They are requeued at once if the worker got
     at least one job, and after a short delay otherwise.
 
-    Runs in the caller's transaction, where row locks prevent duplicate assignments and enforce concurrency
-    limits.
+    Runs in the caller's transaction, where row locks prevent duplicate assignments.
 
     Raises:
         Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
@@ -200,19 +196,18 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     workspace_id, dispatch_id = context["workspace_id"], request.dispatch_id
     if request.task_queues is not None:
         require_queue(dispatch_id, context["task_queue"], request.task_queues)
-    capacity = await _get_capacity(conn, request, context)
+    max_jobs = await _get_capacity(conn, request, context)
     if context["has_exclusions"]:
         await exclusions.skip_dispatched(conn, dispatch_id)
     if context["has_windows"]:
         await blackouts.defer_dispatched_jobs(conn, workspace_id, dispatch_id)
     shares: Mapping[UUID, int | None] | None = None
     if context["has_rates"]:
-        shares = await rate_limits.allocate_shares(conn, workspace_id, dispatch_id, capacity.jobs or 0)
+        shares = await rate_limits.allocate_shares(conn, workspace_id, dispatch_id, max_jobs)
     allowed_ids = None if shares is None else list(shares)
     claimant = (request.worker_id, request.incarnation)
-    rows = await conn.fetch(_CLAIM, dispatch_id, *claimant, capacity.jobs, request.claim_key, allowed_ids)
+    rows = await conn.fetch(_CLAIM, dispatch_id, *claimant, max_jobs, request.claim_key, allowed_ids)
     if rows:
-        await concurrency.count_claims(conn, capacity, workspace_id, [(r["id"], r["attempt"]) for r in rows])
         await outbox.insert(conn, [_build_started_event(row, request.worker_id) for row in rows])
     return await _finish_claim(conn, request, context, rows, shares)
 
@@ -253,24 +248,20 @@ def require_queue(dispatch_id: UUID, task_queue: str, served_queues: Collection[
         )
 
 
-async def _get_capacity(conn: Connection, request: ClaimRequest, context: Record) -> JobCapacity:
+async def _get_capacity(conn: Connection, request: ClaimRequest, context: Record) -> int:
     """Return how many jobs a worker may claim now.
 
-    The number is limited by its free slots, `MAX_CLAIM_SIZE`, the configured concurrency limits and the
-    workspace's fair share of the shared workers.
+    The number is limited by its free slots, `MAX_CLAIM_SIZE` and the workspace's fair share of the shared
+    workers.
     """
     if not context["is_open"]:  # The step was cancelled, and its remaining jobs are about to be.
-        return JobCapacity(jobs=0)
-    workspace_id, toolset = context["workspace_id"], context["toolset"]
-    capacity = JobCapacity()
-    if context["is_limited"]:
-        capacity = await concurrency.lock_claim_capacity(conn, workspace_id, toolset)
-    max_jobs = max(0, min(cap for cap in (request.slots, MAX_CLAIM_SIZE, capacity.jobs) if cap is not None))
-    if max_jobs and context["task_queue"] == names.shared_scan_queue(toolset):
-        key = fair_share.ShareKey(workspace_id, toolset)
+        return 0
+    max_jobs = max(0, min(request.slots, MAX_CLAIM_SIZE))
+    if max_jobs and context["task_queue"] == names.shared_scan_queue(context["toolset"]):
+        key = fair_share.ShareKey(context["workspace_id"], context["toolset"])
         usage = await fair_share.lock_shared_usage(conn, key, request.dispatch_id)
-        max_jobs = max_jobs if usage.may_claim else 0
-    return replace(capacity, jobs=max_jobs)
+        return max_jobs if usage.may_claim else 0
+    return max_jobs
 
 
 async def _build_result(

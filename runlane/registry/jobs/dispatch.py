@@ -28,9 +28,8 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     min_batch_size,
 )
-from runlane.registry.policies import concurrency, exclusions, rate_limits
+from runlane.registry.policies import exclusions, rate_limits
 from runlane.registry.policies.blackouts import defer_step_jobs
-from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
@@ -254,12 +253,9 @@ class BatchSelector:
             await self._skip_unserved_jobs()
         shared_capacity = await self._apply_fair_share()
         rates = await self._apply_rate_limits() if self._step["has_rates"] else None
-        limit = await self._apply_job_limits(capacity) if self._step["is_limited"] else JobCapacity()
-        if rates is not None:
-            await self._register_rate_waiter()
-        if capacity <= 0 or limit.jobs == 0 or call.workspace_id in self._exhausted:
+        if capacity <= 0 or call.workspace_id in self._exhausted:
             return []
-        return self._route(await self._select_jobs(capacity, limit, rates), shared_capacity)
+        return self._route(await self._select_jobs(capacity, rates), shared_capacity)
 
     async def get_backlog(self, selected: Sequence[RoutedBatch], capacity: int) -> StepBacklog:
         """Report whether the step has unfinished jobs, and when it can next send jobs to workers.
@@ -320,19 +316,8 @@ class BatchSelector:
         self._exhausted = rates.exhausted_keys()
         if workspace_id in self._exhausted or (self._exhausted and not await self._has_due()):
             self._wait(rate_limits.RECHECK_S, await rate_limits.describe_wait(self._conn, rates))
+        await self._register_rate_waiter()
         return rates
-
-    async def _apply_job_limits(self, capacity: int) -> JobCapacity:
-        call = self._call
-        waiter = LimitWaiter(call.workflow_id, call.workspace_id, self._toolset, self._step["priority"])
-        limit = await concurrency.lock_dispatch_capacity(self._conn, waiter)
-        if limit.jobs == 0 and await self._has_due():
-            self._wait(limit.wait_s, limit.reason or "")
-            if capacity > 0 or not self._step["queues"]:
-                await concurrency.add_waiter(self._conn, waiter, limit)
-        else:
-            await concurrency.remove_waiter(self._conn, waiter, limit)
-        return limit
 
     async def _register_rate_waiter(self) -> None:
         """Add the step to the waiting list of each rate limit that blocks its next jobs."""
@@ -341,9 +326,7 @@ class BatchSelector:
         rows = await self._conn.fetch(_BLOCKING_RATES, *args) if self._exhausted else []
         await wait_for_rates(self._conn, workspace_id, step, [row["key"] for row in rows])
 
-    async def _select_jobs(
-        self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
-    ) -> list[list[Record]]:
+    async def _select_jobs(self, capacity: int, rates: RateCapacity | None) -> list[list[Record]]:
         step, slots = self._step, self.worker_slots
         min_size, max_size = self._get_size_range()
         spread = BATCHES_PER_SLOT * max(1, slots) * max_size if min_size < max_size else 0
@@ -351,18 +334,13 @@ class BatchSelector:
         async with _without_sorting(self._conn):
             self._due = due = await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit)
             size = max_size if due == count_limit else batch_size(due, slots, max_size, min_size)
-            if limit.lowest_limit is not None:
-                size = max(1, min(size, limit.lowest_limit // BATCHES_PER_SLOT))
             if rates is not None and runs_sequentially(step["tool_id"]):
                 size = 1
-            count = capacity * size if limit.jobs is None else min(capacity * size, limit.jobs)
-            rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, count) if due else []
+            rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, capacity * size) if due else []
         fitting = rows if rates is None else rates.select_fitting(rows)
         batches = list(_group_jobs(fitting, size))[:capacity]
-        if step["has_suspects"] and len(batches) < capacity and len(rows) != limit.jobs:
+        if step["has_suspects"] and len(batches) < capacity:
             batches += await self._select_suspect()
-        if len(rows) == limit.jobs and due > len(rows):
-            self._recheck_s = limit.wait_s  # A fallback: these batches usually end sooner.
         return batches
 
     def _get_size_range(self) -> tuple[int, int]:
@@ -478,12 +456,10 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
        CASE WHEN s.admitted_at IS NOT NULL OR s.jobs_total > {LARGE_STEP} THEN s.jobs_total
             ELSE (SELECT count(*) FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
        END AS expected_jobs,
-       w.allow_shared, h.blocked_reason, h.priority, {is_optional_sql("s")} AS is_optional,
+       w.allow_shared, h.blocked_reason, {is_optional_sql("s")} AS is_optional,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,
-       EXISTS (SELECT FROM limits l
-               WHERE {concurrency.covers_sql("s.workspace_id", "t.toolset")}) AS is_limited,
        {rate_limits.applies_sql("s.workspace_id", "s.run_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id

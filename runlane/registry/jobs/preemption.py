@@ -25,7 +25,6 @@ from runlane.db.tables import blackout_windows, workspaces
 from runlane.registry.fleet.presence import notify_workers
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, JobVerb
-from runlane.registry.policies import concurrency
 from runlane.registry.policies.blackout_windows import BlackoutPolicy
 from runlane.registry.policies.blackouts import OpenWindow, covers_sql, list_open_windows
 from runlane.scanning.tools import ProcessMode
@@ -103,8 +102,6 @@ async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
     for window in await list_open_windows(conn, workspace_id, lock=True):
         if window.policy is BlackoutPolicy.CANCEL and released < CHUNK_SIZE:
             released += await _preempt_window(conn, workspace_id, window, CHUNK_SIZE - released)
-    if released:
-        await concurrency.nudge_first_waiters(conn)
     return released
 
 

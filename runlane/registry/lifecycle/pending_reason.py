@@ -31,8 +31,6 @@ class PendingReason(StrEnum):
     BLACKOUT = "blackout"
     BACK_OFF = "back_off"
     TOOLSET_PAUSED = "toolset_paused"
-    MINUTE_LIMIT = "minute_limit"
-    CONCURRENCY_LIMIT = "concurrency_limit"
     RATE = "rate"  # the rate limit of its target, network or workspace is fully allocated
     NO_WORKER = "no_worker"
     FAIR_SHARE = "fair_share"  # the workspace has used its share of the shared workers
@@ -62,7 +60,7 @@ class ActivePause:
 
 @dataclass(frozen=True, slots=True)
 class LimitUsage:
-    """Current usage of a job limit or rate limit."""
+    """Current usage of a rate limit or of a fair share."""
 
     scope: str
     """The limited resource in words, such as `the workspace`."""
@@ -126,8 +124,6 @@ class PendingState:
     open_needs: Sequence[str] = ()
     has_target: bool = True
     is_tool_enabled: bool = True
-    minute_limits: Sequence[LimitUsage] = ()
-    concurrency_limits: Sequence[LimitUsage] = ()
     rates: Sequence[LimitUsage] = ()
     """Applicable rate limits that are fully allocated."""
     shared: LimitUsage | None = None
@@ -215,8 +211,6 @@ def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
     backoff = f"backing off until {format_time(state.due_at)}{failure}"
     yield _check(PendingReason.BACK_OFF, state.due_at > state.as_of, backoff, "due now")
     yield _check_pause(state, PauseScope.TOOLSET)
-    yield _check_limits(PendingReason.MINUTE_LIMIT, state.minute_limits, "claimed in the last minute")
-    yield _check_limits(PendingReason.CONCURRENCY_LIMIT, state.concurrency_limits, "in progress")
     yield _check_limits(PendingReason.RATE, state.rates, "per second allocated")
     yield _check_workers(state.fleet)
     yield _check_limits(PendingReason.FAIR_SHARE, [state.shared] if state.shared else [], "slots in use")

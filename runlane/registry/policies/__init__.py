@@ -1,4 +1,4 @@
-"""Restrictions on scanning: pauses, limits, blackout windows and exclusions.
+"""Restrictions on scanning: pauses, rate limits, blackout windows and exclusions.
 
 Terms:
     blackout window: A one-off or weekly period during which jobs do not start.

@@ -22,13 +22,12 @@ from runlane.bridge.bus.audit import (
     record_audit,
 )
 from runlane.core import names
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Invalid
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.tables import job_histories, pauses
+from runlane.db.tables import job_histories, pauses, tools
 from runlane.registry.lifecycle.pending_reason import PauseScope
-from runlane.registry.policies.concurrency import validate_toolset
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +124,11 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
         run = run.where(job_histories.c.workspace_id == request.workspace_id, job_histories.c.id == run_id)
         if not require_found(await query.fetch_value(conn, run), "run", run_id):
             raise Conflict(f"Run '{run_id}' has already finished and cannot be paused.", code="run.closed")
-    await validate_toolset(conn, request.toolset)
+    if request.toolset is not None and not await query.exists(
+        conn, tools, tools.c.toolset == request.toolset
+    ):
+        detail = f"Unknown toolset '{request.toolset}'. Use the toolset of a built-in tool or a connector."
+        raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
     key = asdict(request)
     statement = (
         insert(pauses)

@@ -238,7 +238,7 @@ SELECT $1, $2, $3, key FROM unnest($4::uuid[]) AS k (key)
 ON CONFLICT (workspace_id, run_id, step_id, key) DO UPDATE SET checked_at = clock_timestamp()
 """
 
-# SKIP LOCKED avoids a deadlock: a claim holds job limits that a step registering as a waiter may need.
+# SKIP LOCKED avoids a deadlock: a step that registers as a waiter goes on to lock rows that a claim holds.
 _COUNT_BYPASSES: Final = """
 WITH given AS (
   SELECT * FROM unnest($4::uuid[], $5::int[]) AS g (key, shares)

@@ -38,7 +38,6 @@ from runlane.registry.lifecycle.pending_reason import (
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
-from runlane.registry.policies.concurrency import JobLimitUsage, get_limit_usage
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
 from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT
 
@@ -252,9 +251,8 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """The rules that can delay the jobs of one toolset, such as job limits and blackout windows."""
+    """The rules that can delay the jobs of one toolset, such as rate limits and blackout windows."""
 
-    uses: JobLimitUsage
     shared: LimitUsage | None
     windows: Sequence[OpenWindow] = ()
     workspace_id: UUID | None = None
@@ -290,8 +288,7 @@ async def _load_policies(
                 if use and use.others_wait
                 else None
             )
-            uses = await get_limit_usage(conn, workspace_id, toolset)
-            policies[toolset] = _ToolsetPolicies(uses, shared, windows, workspace_id, exhausted_rates)
+            policies[toolset] = _ToolsetPolicies(shared, windows, workspace_id, exhausted_rates)
     return policies
 
 
@@ -325,8 +322,6 @@ def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> Pending
         open_needs=row["open_needs"],
         has_target=row["has_target"] is not False,
         is_tool_enabled=row["enabled"],
-        minute_limits=policies.uses.per_minute,
-        concurrency_limits=policies.uses.in_progress,
         rates=policies.exhausted_rates(row),
         shared=policies.shared if queued is None and is_shared_only else None,
         is_suspect=bool(row["is_suspect"]),

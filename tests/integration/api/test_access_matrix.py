@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 SCOPE_FAMILIES = {
     "targets": "targets target-groups projects networks",
     "runs": "runs schedules definitions config-profiles secrets imports",
-    "policies": "exclusions blackouts job-limits rate-limits pauses connectors",
+    "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "assets services urls findings screenshots report statistics workspace",
     "knowledge": "knowledge",

@@ -106,10 +106,6 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/pauses/{pause_id}", None),
     ("POST /v1/platform/pauses", None),
     ("DELETE /v1/platform/pauses/{made}", None),
-    ("PUT /v1/job-limits", {"max_in_progress": 7}),
-    ("DELETE /v1/job-limits/{limit_id}", None),
-    ("PUT /v1/platform/job-limits", {"toolset": "nmap", "max_in_progress": 7}),
-    ("DELETE /v1/platform/job-limits/{made}", None),
     ("PUT /v1/rate-limits", {"per_second": 7}),
     ("DELETE /v1/rate-limits/{rate_id}", None),
     ("PUT /v1/platform/rate-limits", {"per_second": 7}),
@@ -189,7 +185,6 @@ def to_openapi_route(route: str) -> str:
     parts = path.replace("{delivered_id}", "{delivery_id}").replace("/shared-echo/", "/{slug}/").split("/")
     kinds = {
         "pauses": "pause_id",
-        "job-limits": "limit_id",
         "rate-limits": "rate_id",
         "exclusions": "exclusion_id",
     }

@@ -1,6 +1,5 @@
 """Hypothesis strategies for claim scenarios, and a reference model of claiming."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import floor
 from uuid import UUID, uuid4
@@ -38,25 +37,14 @@ class JobPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class LimitPlan:
-    """A job limit. If `tenant` is None, it is a platform limit."""
-
-    tenant: int | None
-    of_toolset: bool
-    cap: int | None
-    rate: int | None
-
-
-@dataclass(frozen=True, slots=True)
 class Scenario:
-    """Two workspaces with their workers, jobs and limits."""
+    """Two workspaces with their workers and jobs."""
 
     allow_shared: tuple[bool, bool]
     share: float
     is_paused: tuple[bool, bool]
     workers: list[WorkerPlan]
     jobs: list[JobPlan]
-    limits: list[LimitPlan]
 
 
 TENANTS = st.integers(0, 1)
@@ -75,13 +63,6 @@ JOBS = st.builds(
     in_network=st.sampled_from([False, False, True]),
     has_target=st.sampled_from([True, True, True, False]),
 )
-LIMITS = st.builds(
-    LimitPlan,
-    tenant=st.one_of(st.none(), TENANTS),
-    of_toolset=st.booleans(),
-    cap=st.one_of(st.none(), st.integers(1, 6)),
-    rate=st.one_of(st.none(), st.integers(1, 8)),
-).filter(lambda plan: (plan.cap or plan.rate) is not None and (plan.tenant is not None or plan.of_toolset))
 SCENARIOS = st.builds(
     Scenario,
     allow_shared=st.tuples(st.booleans(), st.booleans()),
@@ -89,7 +70,6 @@ SCENARIOS = st.builds(
     is_paused=st.tuples(*[st.sampled_from([False, False, False, True])] * 2),
     workers=st.lists(WORKERS, min_size=1, max_size=5),
     jobs=st.lists(JOBS, min_size=1, max_size=14),
-    limits=st.lists(LIMITS, max_size=2, unique_by=lambda plan: (plan.tenant, plan.of_toolset)),
 )
 
 
@@ -124,12 +104,9 @@ class ClaimModel:
     networks: list[UUID] = field(default_factory=list)
     runs: list[UUID] = field(default_factory=list)
     workers: list[tuple[UUID, UUID]] = field(default_factory=list)
-    claims: list[int] = field(default_factory=lambda: [0, 0])
-    """The number of jobs that each workspace has claimed."""
 
     async def set_up(self) -> None:
         """Insert the scenario, after deactivating the rows of earlier examples."""
-        await self.pool.execute("DELETE FROM limits")
         await self.pool.execute("UPDATE workers SET status = 'offline'")
         await self.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() WHERE closed_at IS NULL")
         for allow_shared, is_paused in zip(self.plan.allow_shared, self.plan.is_paused, strict=True):
@@ -138,15 +115,6 @@ class ClaimModel:
             await self._add_worker(worker)
         for number, job in enumerate(self.plan.jobs):
             await self._add_job(number, job)
-        for limit in self.plan.limits:
-            await self.pool.execute(
-                """INSERT INTO limits (workspace_id, toolset, max_in_progress, per_minute)
-                   VALUES ($1, $2, $3, $4)""",
-                None if limit.tenant is None else self.workspaces[limit.tenant],
-                "probe" if limit.of_toolset else None,
-                limit.cap,
-                limit.rate,
-            )
 
     async def _add_workspace(self, *, allow_shared: bool, is_paused: bool) -> None:
         workspace_id = await self.pool.fetchval(
@@ -261,8 +229,7 @@ class ClaimModel:
         eligible = await self._eligible(worker, dispatch_id)
         if not eligible or not await self._has_share(dispatch_id, eligible[0].tenant):
             return []
-        capacity = await self.get_capacity(eligible[0].tenant)
-        return [job.job_id for job in eligible[: max(0, min(slots, capacity))]]
+        return [job.job_id for job in eligible[:slots]]
 
     async def get_race_bounds(self, worker: int, dispatch_id: UUID, slots: int) -> ClaimBounds:
         """Predict the bounds of a claim that may skip rows locked by a concurrent one."""
@@ -327,30 +294,6 @@ class ClaimModel:
         running = sum(bool(row["runs"]) for row in rows if row["workspace_id"] == workspace_id)
         return not others_wait or running < max(1, floor(slots * self.plan.share))
 
-    async def get_capacity(self, tenant: int) -> int:
-        """Return a workspace's remaining capacity under its job limits."""
-        rows = await self.pool.fetch(
-            """SELECT workspace_id, count(*)::int AS jobs FROM jobs
-               WHERE status = 'in_progress' AND workspace_id = ANY($1::uuid[]) GROUP BY 1""",
-            self.workspaces,
-        )
-        running = {row["workspace_id"]: row["jobs"] for row in rows}
-        capacities = [100]
-        for limit in self.plan.limits:
-            if limit.tenant not in (None, tenant):
-                continue
-            tenants = range(2) if limit.tenant is None else [limit.tenant]
-            if limit.cap is not None:
-                capacities.append(
-                    limit.cap - sum(running.get(self.workspaces[index], 0) for index in tenants)
-                )
-            if limit.rate is not None:
-                capacities.append(limit.rate - sum(self.claims[index] for index in tenants))
-        return min(capacities)
-
-    def count(self, tenant: int, responses: Sequence[ClaimResult]) -> None:
-        self.claims[tenant] += sum(len(response.jobs) for response in responses)
-
 
 async def live_networks(model: ClaimModel, tenant: int) -> set[UUID | None]:
     """Return the workspace's networks that have a live worker. None stands for public targets."""
@@ -363,21 +306,6 @@ async def live_networks(model: ClaimModel, tenant: int) -> set[UUID | None]:
         elif plan.tenant is None and model.plan.allow_shared[tenant]:
             live.add(None)
     return live
-
-
-async def get_dispatch_capacity(model: ClaimModel, tenant: int) -> int:
-    """Return the capacity before any claim, minus the jobs dispatched by the preceding workspace."""
-    capacities = [100]
-    for limit in model.plan.limits:
-        if limit.tenant not in (None, tenant):
-            continue
-        used = 0
-        if limit.tenant is None and tenant == 1 and await live_networks(model, 0):
-            used = await model.pool.fetchval(
-                "SELECT count(*) FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL", model.runs[0]
-            )
-        capacities += [number - used for number in (limit.cap, limit.rate) if number is not None]
-    return min(capacities)
 
 
 async def is_share_uncapped(model: ClaimModel, tenant: int) -> bool:

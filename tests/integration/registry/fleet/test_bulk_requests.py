@@ -52,21 +52,14 @@ async def test_unusual_claims_in_a_group_get_their_own_responses(deployment: Wor
     assert await deployment.pool.fetchval(STARTED) == 1
 
 
-@pytest.mark.parametrize(
-    ("policy", "claimed"),
-    [
-        ("INSERT INTO limits (workspace_id, max_in_progress) VALUES ($1, 1)", 1),
-        ("INSERT INTO pauses (workspace_id, scope) VALUES ($1, 'workspace')", 0),
-    ],
-    ids=["limit", "pause"],
-)
-async def test_policies_apply_to_grouped_claims(deployment: WorkerHarness, policy: str, claimed: int) -> None:
+async def test_policies_apply_to_grouped_claims(deployment: WorkerHarness) -> None:
     ids = [await dispatch(deployment, await start_run(deployment, 1)) for _ in range(3)]
-    await deployment.pool.execute(policy, deployment.workspace_id)
+    pause = "INSERT INTO pauses (workspace_id, scope) VALUES ($1, 'workspace')"
+    await deployment.pool.execute(pause, deployment.workspace_id)
     async with joined_host(deployment) as host:
         batches = await asyncio.gather(*(host.api.claim(each, each, 1) for each in ids))
 
-    assert sum(len(batch.jobs) for batch in batches) == claimed
+    assert sum(len(batch.jobs) for batch in batches) == 0
 
 
 async def test_invalid_result_does_not_affect_the_others_of_its_group(deployment: WorkerHarness) -> None:

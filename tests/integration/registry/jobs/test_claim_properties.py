@@ -17,7 +17,6 @@ from tests.support.registry.claim_model import (
     SCENARIOS,
     ClaimModel,
     Scenario,
-    get_dispatch_capacity,
     is_share_uncapped,
     live_networks,
 )
@@ -48,9 +47,6 @@ async def test_claim_returns_exactly_the_first_eligible_jobs(
     for worker, dispatch, slots, is_raced in claims:
         one, two = worker % len(model.workers), (worker + 1) % len(model.workers)
         dispatch_id = dispatches[dispatch % len(dispatches)]
-        tenant = model.workspaces.index(
-            await pool.fetchval("SELECT workspace_id FROM dispatches WHERE id = $1", dispatch_id)
-        )
         expected = await model.expected(one, dispatch_id, slots)
         bounds = [await model.get_race_bounds(racer, dispatch_id, slots) for racer in (one, two)]
         key = str(uuid4())
@@ -59,7 +55,6 @@ async def test_claim_returns_exactly_the_first_eligible_jobs(
             *(model.claim(racer, dispatch_id, slots, its_key) for racer, its_key in racers)
         )
         again = await model.claim(one, dispatch_id, slots, key)
-        model.count(tenant, responses)
 
         got = [[job.job_id for job in response.jobs] for response in responses]
         assert again.jobs == responses[0].jobs
@@ -70,7 +65,6 @@ async def test_claim_returns_exactly_the_first_eligible_jobs(
             assert not set(got[0]) & set(got[1])
             # An ineligible worker may release the batch before the other one claims it.
             assert not all(bound.max_jobs for bound in bounds) or any(got)
-        assert await model.get_capacity(tenant) >= 0
         claimed_jobs = {(job.job_id, job.attempt) for response in responses for job in response.jobs}
         assert not claimed_jobs & all_claimed
         all_claimed |= claimed_jobs
@@ -78,7 +72,7 @@ async def test_claim_returns_exactly_the_first_eligible_jobs(
 
 @ON_DATABASE
 @given(plan=SCENARIOS, capacity=st.integers(1, 6), min_size=st.integers(1, 4))
-async def test_dispatch_selects_first_routable_jobs_within_limits(
+async def test_dispatch_selects_first_routable_jobs(
     pool: Pool, plan: Scenario, capacity: int, min_size: int
 ) -> None:
     model = ClaimModel(pool, plan)
@@ -123,13 +117,7 @@ async def test_dispatch_selects_first_routable_jobs_within_limits(
             members = [row for row in rows if row["dispatch_id"] == dispatch.dispatch_id]
             assert len({(row["network_id"], row["priority"]) for row in members}) == 1
             assert len(members) == dispatch.size
-        if live:
-            assert len(rows) <= max(0, await get_dispatch_capacity(model, tenant))
-        if (
-            served
-            and await get_dispatch_capacity(model, tenant) > 0
-            and await is_share_uncapped(model, tenant)
-        ):
+        if served and await is_share_uncapped(model, tenant):
             assert rows
         assert plan.allow_shared[tenant] or not any(
             row["task_queue"] == names.shared_scan_queue("probe") for row in rows

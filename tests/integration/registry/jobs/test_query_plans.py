@@ -16,7 +16,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
 from runlane.registry.jobs import admission, claims, dispatch, finalization, preemption, staging, target_moves
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.policies import blackouts, concurrency, fair_share
+from runlane.registry.policies import blackouts, fair_share
 from runlane.registry.runs import explain, queries
 from tests.support.databases import DatabaseRecycler, populated_recycler
 from tests.support.factories import insert_workspace
@@ -178,14 +178,6 @@ async def test_shared_usage_reads_only_open_batches(pool: Pool, many_finished: U
 
     assert "dispatches_queued" in query_plan
     assert "Seq Scan on jobs" not in query_plan
-
-
-async def test_limit_usage_reads_jobs_by_primary_key(pool: Pool, many_finished: UUID) -> None:
-    used = await plan(pool, concurrency._USAGE, [uuid4()])
-    unclaimed = await plan(pool, concurrency._UNCLAIMED, [uuid4()])
-
-    assert "jobs_pkey" in used
-    assert "Seq Scan on jobs" not in used + unclaimed
 
 
 async def test_waiting_and_overdue_firings_are_found_by_index(pool: Pool, workspace_id: UUID) -> None:

@@ -10,9 +10,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.lifecycle.states import Priority
-from runlane.registry.policies import concurrency
 from runlane.settings import Settings
-from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
 from tests.support.registry.run_harness import RunHarness, graph
@@ -121,28 +119,3 @@ async def test_temporal_gets_a_batchs_priority_only_on_the_workspaces_own_queue(
     assert {each.priority.priority_key for each in activities if each.task_queue.name == queue} == {
         expected.rank + 1
     }
-
-
-async def test_priority_overtakes_only_its_own_workspace_at_a_platform_limit(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    other = await insert_workspace(pool, "other")
-    await pool.execute("INSERT INTO limits (toolset, max_in_progress) VALUES ('probe', 1)")
-    own_low, other_low, critical = waiting = [
-        concurrency.LimitWaiter(names.run_workflow_id(uuid4()), workspace, "probe", priority.rank)
-        for workspace, priority in [
-            (workspace_id, Priority.LOW),
-            (other, Priority.LOW),
-            (workspace_id, Priority.CRITICAL),
-        ]
-    ]
-    async with pool.acquire() as conn, conn.transaction():
-        capacity = await concurrency.lock_dispatch_capacity(conn, critical)
-        for waiter in waiting:
-            await concurrency.add_waiter(conn, waiter, capacity)
-
-        for expected in (other_low, critical, own_low):
-            served = [each for each in waiting if (await concurrency.lock_dispatch_capacity(conn, each)).jobs]
-            assert served == [expected]
-            await concurrency.remove_waiter(conn, expected, capacity)
-            waiting.remove(expected)

@@ -11,7 +11,6 @@ from runlane.registry.runs import explain
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
-from tests.support.scanner.scan_host import enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 
@@ -75,24 +74,6 @@ async def test_pending_reason_tracks_state_changes(api: ApiHarness, caller: Call
         assert reason == expected
         assert "by ana" in text
         assert text.endswith(": upgrade")
-
-
-async def test_reached_concurrency_limit_is_reported(caller: Caller, pool: Pool) -> None:
-    workspace_id = caller.workspace_id
-    run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=1))
-    host = await enroll(pool, workspace_id)
-    limit_id = await pool.fetchval(
-        "INSERT INTO limits (workspace_id, max_in_progress) VALUES ($1, 1) RETURNING id", workspace_id
-    )
-    (claimed,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
-    job_id = await pool.fetchval("SELECT id FROM jobs WHERE status = 'pending'")
-
-    reached = await _explain(caller, job_id)
-    await pool.execute("UPDATE limits SET max_in_progress = 2 WHERE id = $1", limit_id)
-
-    assert claimed.job_id != job_id
-    assert reached == ("concurrency_limit", "1 of 1 in progress for the workspace")
-    assert (await _explain(caller, job_id))[0] == "queued"
 
 
 async def test_job_that_is_not_pending_reports_its_status(

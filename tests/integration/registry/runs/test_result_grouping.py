@@ -73,7 +73,7 @@ async def test_results_do_not_wait_for_another_step(harness: RunHarness) -> None
 async def test_results_do_not_wait_while_their_jobs_use_up_a_limit(harness: RunHarness) -> None:
     slow = OneSlowJob()
     await harness.pool.execute(
-        "INSERT INTO limits (workspace_id, max_in_progress) VALUES ($1, 2)", harness.workspace_id
+        "INSERT INTO rates (workspace_id, per_second) VALUES ($1, 100)", harness.workspace_id
     )
     async with harness.workers(), harness.host(slow.tool):
         run_id = await harness.start(graph(a=[]), count=4)

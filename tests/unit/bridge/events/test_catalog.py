@@ -200,7 +200,7 @@ def test_audit_actions_map_to_their_event_types() -> None:
         AuditContext(), AuditEntry(AuditAction.PAUSE, workspace, f"pause/{uuid4()}", run_id=uuid4())
     )
 
-    assert types[AuditAction.LIMIT] == types[AuditAction.PAUSE] == "workspace.config.updated"
+    assert types[AuditAction.RATE] == types[AuditAction.PAUSE] == "workspace.config.updated"
     assert types[AuditAction.WORKER_DRAIN] == "worker.command.executed"
     assert types[AuditAction.DEFINITION_CREATE] == "workflow.created"
     assert types[AuditAction.JOB_RERUN] == types[AuditAction.RUN_CANCEL] == paused.type == "operator.acted"

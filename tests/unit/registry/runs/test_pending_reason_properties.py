@@ -41,8 +41,6 @@ states = st.builds(
     open_needs=st.lists(st.text(max_size=5), max_size=2),
     has_target=st.booleans(),
     is_tool_enabled=st.booleans(),
-    minute_limits=uses,
-    concurrency_limits=uses,
     rates=uses,
     shared=st.none() | st.builds(LimitUsage, st.just("x"), st.integers(0, 9), st.integers(1, 9)),
     is_suspect=st.booleans(),
@@ -96,10 +94,6 @@ def _without(state: PendingState, reason: PendingReason) -> PendingState:
             return replace(state, blackout=None)
         case PendingReason.BACK_OFF:
             return replace(state, due_at=NOW)
-        case PendingReason.MINUTE_LIMIT:
-            return replace(state, minute_limits=())
-        case PendingReason.CONCURRENCY_LIMIT:
-            return replace(state, concurrency_limits=())
         case PendingReason.RATE:
             return replace(state, rates=())
         case PendingReason.NO_WORKER:

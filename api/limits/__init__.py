@@ -1,1 +1,0 @@
-"""The API for job limits and rate limits."""
