@@ -19,7 +19,7 @@ TAGS: Final = {
     "targets": "Domains, addresses and address ranges to scan, and named groups of them.",
     "networks": "Internal networks that only their own workers can reach.",
     "projects": "Sets of assets selected by rules.",
-    "definitions": "Saved scan definitions and config profiles.",
+    "definitions": "Saved scan definitions.",
     "connectors": "Scan tools packaged as container images.",
     "secrets": "Encrypted, write-only values for scan tools.",
     "runs": "Start, inspect and control scan runs and their steps.",

@@ -1,1 +1,1 @@
-"""The API for scan definitions and config profiles."""
+"""The API for scan definitions."""

@@ -1,23 +1,21 @@
-"""Routes for scan definitions and config profiles."""
+"""Routes for scan definitions."""
 
 from typing import Annotated
 from uuid import UUID
 
 from fastapi import Path
 
-from api.definitions.schemas import DefinitionVersion, NewDefinition, NewProfile, Profile, SavedDefinition
+from api.definitions.schemas import DefinitionVersion, NewDefinition, SavedDefinition
 from api.dependencies import Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
-from runlane.registry.definitions import profiles
 from runlane.registry.definitions import service as definition_service
 
 router = create_router("definitions")
 
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
-ProfileId = Annotated[UUID, Path(description="The config profile's id.")]
 
 
 @router.put("/definitions", responses=problems(Conflict))
@@ -60,31 +58,3 @@ async def delete_definition(
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return SavedDefinition.model_validate(row)
-
-
-@router.put("/config-profiles", responses=problems(Conflict))
-async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
-    """Create a config profile or replace it. Existing runs are not affected."""
-    request = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
-    row = await profiles.save_profile(access.conn, request, access.audit_context(body.reason))
-    return Profile.model_validate(row)
-
-
-@router.get("/config-profiles")
-async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profile]:
-    """List config profiles. Sort by `created_at`, `name` or `tool`."""
-    page = await profiles.list_profiles(access.conn, access.workspace_id, query.page)
-    return PageOf[Profile].model_validate(page)
-
-
-@router.delete("/config-profiles/{profile_id}", responses=problems(NotFound))
-async def delete_config_profile(
-    access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
-) -> Profile:
-    """Delete a config profile.
-
-    Scan definitions that refer to it can no longer be started.
-    """
-    audit = access.audit_context(reason)
-    row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, audit)
-    return Profile.model_validate(row)

@@ -1,4 +1,4 @@
-"""Request and response models for scan definitions and config profiles."""
+"""Request and response models for scan definitions."""
 
 from datetime import datetime
 from typing import Annotated
@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, StepName
+from api.schemas import JsonObject, RequestModel, ResponseModel
 
 
 class NewDefinition(RequestModel):
@@ -34,24 +34,3 @@ class DefinitionVersion(ResponseModel):
     body: JsonObject
     saved_by: str | None
     saved_at: datetime
-
-
-ProfileName = Annotated[Printable, Field(min_length=1, max_length=100)]
-
-
-class NewProfile(ReasonRequest):
-    """A request to save a config profile."""
-
-    tool: StepName = Field(description="A built-in tool's name or a connector's slug.")
-    name: ProfileName
-    options: JsonObject = Field(description="The tool's options. Refer to secrets as `{secret_ref: NAME}`.")
-
-
-class Profile(ResponseModel):
-    """A named set of scan tool options that the steps of a scan can use as defaults."""
-
-    id: UUID
-    tool_id: str
-    name: str
-    options: JsonObject
-    created_at: datetime

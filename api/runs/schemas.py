@@ -237,7 +237,7 @@ class StepPlan(ResponseModel):
     tool_id: str
     toolset: str
     needs: list[str]
-    config: dict[str, object] = Field(description="The effective options, including the config profile's.")
+    config: dict[str, object] = Field(description="The definition's options, with the run's applied.")
     jobs: int
     is_exact: bool = Field(description="False if `jobs` is only a lower bound.")
     skipped: dict[str, int] = Field(description="Jobs that would be skipped immediately, by reason.")

@@ -17,17 +17,6 @@ CREATE TABLE tools (
 COMMENT ON COLUMN tools.workspace_id IS 'NULL for tools available to all workspaces.';
 COMMENT ON COLUMN tools.timeout_s IS 'Time limit of one job.';
 
-CREATE TABLE config_profiles (
-  id uuid PRIMARY KEY DEFAULT uuidv7(),
-  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  tool_id text NOT NULL REFERENCES tools,
-  name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
-  options jsonb NOT NULL DEFAULT '{}',
-  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE (workspace_id, id),
-  UNIQUE (workspace_id, tool_id, name)
-);
-
 CREATE TABLE connectors (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,

@@ -59,7 +59,6 @@ _UNFILTERED: Final = {
 _RESOURCES: Final = {
     "blackouts": ("Blackout window", "policy blackout list"),
     "claims": ("Claim", "knowledge claims"),
-    "config-profiles": ("Config profile", "config profile list"),
     "connectors": ("Connector", "config connector list"),
     "dead-letters": ("Dead letter", "admin dlq list"),
     "definitions": ("Definition", "config definition list"),

@@ -63,7 +63,6 @@ asset url list --target lab.test --json
 config definition show domain_discovery
 config check list
 config check try redis-no-auth 127.0.0.1:6379
-config profile save dnsprobe slow --set timeout_s=10
 config connector validate manifest.yaml
 config connector create manifest.yaml
 config definition save discovery.yaml

@@ -1,7 +1,7 @@
 """Checks shared by the create, update and delete operations of all resources.
 
-The `resource` argument names a resource type, such as `config_profile`. It is used in error messages and as
-the prefix of error codes, such as `config_profile.not_found`.
+The `resource` argument names a resource type, such as `dead_letter`. It is used in error messages and as
+the prefix of error codes, such as `dead_letter.not_found`.
 """
 
 from dataclasses import dataclass

@@ -329,11 +329,10 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.tools",
-        "A step, profile or connector uses a built-in tool or a tool of its own workspace.",
+        "A step or connector uses a built-in tool or a tool of its own workspace.",
         """
         SELECT used.offender FROM (
           SELECT workspace_id, tool_id, run_id || '/' || step_id AS offender FROM run_steps
-          UNION ALL SELECT workspace_id, tool_id, id::text FROM config_profiles
           UNION ALL SELECT workspace_id, tool_id, id::text FROM connectors
         ) AS used
         JOIN tools t ON t.id = used.tool_id

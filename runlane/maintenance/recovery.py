@@ -63,8 +63,8 @@ ORDER BY j.id
 FOR UPDATE OF j FOR NO KEY UPDATE OF s, h
 """
 
-# Bypasses the normal start of a run. The step reuses its stored options, and secrets, profiles and run quotas
-# are not checked, so that nothing can block the repair.
+# Bypasses the normal start of a run. The step reuses its stored options, and secrets and run quotas are not
+# checked, so that nothing can block the repair.
 _NEW_RUN: Final = f"""
 INSERT INTO job_histories (workspace_id, name, kind, definition, priority, trigger, rerun_of)
 SELECT workspace_id, name, kind,

@@ -32,7 +32,6 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         "/v1/blackouts",
         {"starts_at": "2999-01-01T00:00Z", "ends_at": "2999-01-02T00:00Z"},
     ),
-    "profile_id": ("PUT", "/v1/config-profiles", {"tool": "dnsprobe", "name": "p", "options": {}}),
     "slug": ("POST", "/v1/connectors", {"manifest": MANIFEST}),
     "definition_id": ("PUT", "/v1/definitions", {"definition": DEFINITION}),
     "exclusion_id": ("POST", "/v1/exclusions", {"kind": "domain", "value": "off.test"}),

@@ -34,8 +34,6 @@ class AuditAction(StrEnum):
     DEFINITION = "definition.save"
     DEFINITION_CREATE = "definition.create"
     DEFINITION_DELETE = "definition.delete"
-    CONFIG_PROFILE = "config_profile.save"
-    CONFIG_PROFILE_DELETE = "config_profile.delete"
     DELIVERY_REPLAY = "delivery.replay"
     DELIVERIES_REPLAY = "deliveries.replay"
     DEAD_LETTERS_PURGE = "dead_letters.purge"
@@ -114,8 +112,6 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
         (
             AuditAction.BLACKOUT,
             AuditAction.BLACKOUT_REMOVE,
-            AuditAction.CONFIG_PROFILE,
-            AuditAction.CONFIG_PROFILE_DELETE,
             AuditAction.EXCLUSION,
             AuditAction.EXCLUSION_REMOVE,
             AuditAction.NETWORK,

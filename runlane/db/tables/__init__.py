@@ -17,7 +17,6 @@ from runlane.db.tables.bus import (
     outbox_batches,
 )
 from runlane.db.tables.definitions import (
-    config_profiles,
     connectors,
     definition_versions,
     tools,
@@ -131,7 +130,7 @@ from runlane.db.tables.work import (
 __all__ = [
     "advisories", "advisory_ranges",
     "api_keys", "api_replicas", "asset_services", "assets", "audit_archives", "audit_events",
-    "blackout_windows", "bus_state", "commands", "config_profiles", "connectors", "daily_statistics",
+    "blackout_windows", "bus_state", "commands", "connectors", "daily_statistics",
     "dead_letters", "definition_versions", "deliveries", "delivery_attempts", "delivery_windows",
     "dispatches", "exclusions", "feeds",
     "finding_activity", "finding_counts", "gateway_replicas", "http_responses", "idempotency_keys",

@@ -35,19 +35,6 @@ tools = table(
     sa.PrimaryKeyConstraint("id"),
 )
 
-# A named set of options for a tool.
-config_profiles = table(
-    "config_profiles",
-    uuid_pk(),
-    workspace_id(),
-    required("tool_id", sa.Text, sa.ForeignKey("tools.id")),
-    required("name", sa.Text),
-    required("options", JSONB, default="'{}'"),
-    created_at(),
-    unique("workspace_id", "id"),
-    unique("workspace_id", "tool_id", "name"),
-)
-
 # The container image and manifest of a tool.
 connectors = table(
     "connectors",

@@ -28,7 +28,6 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.inventory.targets.selection import find_missing_targets, pin_groups
 from runlane.registry.definitions.permission import check_opt_in, check_permission
-from runlane.registry.definitions.profiles import with_profiles
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
 from runlane.workspaces.api_keys import Scope
@@ -265,7 +264,7 @@ async def _validate(
     is_intrusive = False
     try:
         resolved = await configure_definition(conn, request.workspace_id, run["definition"], run["config"])
-        steps = (await with_profiles(conn, request.workspace_id, resolved.definition)).steps
+        steps = resolved.definition.steps
         is_intrusive = check_permission(steps, may_intrude=audit.may_intrude)
         check_opt_in(steps)
     except Invalid as error:

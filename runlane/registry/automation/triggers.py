@@ -24,7 +24,6 @@ from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import TargetSource, in_group_sql
 from runlane.inventory.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
-from runlane.registry.definitions.permission import check_permission
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 
@@ -148,8 +147,7 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
         definition_version=saved.version,
         project_id=key.project_id,
         hops=key.hops,
-        # Saving an intrusive definition took the permission. A profile may have become intrusive since.
-        may_intrude=check_permission(definition.steps, may_intrude=True),
+        may_intrude=True,  # Saving an intrusive definition took the permission.
         source=TargetSource(_MATCHING_TARGETS, key, cte=_DEQUEUE),
     )
     return (await start_run(conn, request)).run_id

@@ -1,7 +1,7 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, jobs: {id: {name?, run,
-needs?, config?, config_profile?, tolerance?, optional?}}}`.
+needs?, config?, tolerance?, optional?}}}`.
 
 Each entry of `on` is an event name, or an object with `event` and filters such as `tags`. A filter is a list
 of values, and an event must match one value of every filter. Validation reports all errors at once, each with
@@ -141,7 +141,6 @@ class _StepDocument(StrictModel):
     run: str
     needs: list[str] = Field([])
     config: dict[str, object] = Field({})
-    config_profile: str = Field("", max_length=100)
     tolerance: str | None = None
     optional: bool = False
 
@@ -170,7 +169,6 @@ class StepDefinition:
     tool_id: str
     needs: tuple[str, ...] = ()
     config: Mapping[str, object] = field(default_factory=dict)
-    config_profile: str | None = None
     tolerance: str | None = None
     connector: Connector | None = None
     """Set if the tool is a connector."""
@@ -247,27 +245,6 @@ class Definition:
                 fields=errors,
             )
         return Definition(self.name, steps)
-
-    def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
-        """Return a copy of this scan definition with the options of each step's config profile filled in.
-
-        `options` maps `(tool id, profile name)` to the profile's options. A step's own options take
-        precedence.
-
-        Raises:
-            Invalid: The combined options are too large (`definition.too_large`).
-        """
-        steps = [
-            step
-            if step.config_profile is None
-            else replace(
-                step,
-                config={**options[step.tool_id, step.config_profile], **step.config},
-                config_profile=None,
-            )
-            for step in self.steps
-        ]
-        return Definition(self.name, tuple(_check_options_size(steps)), self.on)
 
     def dependents(self, step_id: str) -> frozenset[str]:
         """Return the steps that depend on the given step, directly or transitively."""
@@ -353,7 +330,6 @@ def parse_definition(
             tool_id=connectors[step.run].tool_id if step.run in connectors else step.run,
             needs=tuple(step.needs),
             config=step.config,
-            config_profile=step.config_profile or None,
             tolerance=step.tolerance,
             connector=connectors.get(step.run),
             is_optional=step.optional,
@@ -446,8 +422,6 @@ def _step_json(step: StepDefinition) -> dict[str, object]:
         raw["needs"] = list(step.needs)
     if step.config:
         raw["config"] = dict(step.config)
-    if step.config_profile:
-        raw["config_profile"] = step.config_profile
     if step.tolerance:
         raw["tolerance"] = step.tolerance
     if step.is_optional:

@@ -1,7 +1,7 @@
 """The permission that intrusive scans need.
 
-It is checked whenever a run is stored or repeated. It is also checked when a definition, config profile or
-schedule is saved, because these later start runs without a caller.
+It is checked whenever a run is stored or repeated. It is also checked when a definition or schedule is saved,
+because these later start runs without a caller.
 """
 
 from collections.abc import Iterable

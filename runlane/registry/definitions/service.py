@@ -28,7 +28,6 @@ from runlane.registry.definitions.model import (
     parse_definition,
 )
 from runlane.registry.definitions.permission import check_permission
-from runlane.registry.definitions.profiles import with_profiles
 from runlane.workspaces.api_keys import Scope
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
@@ -128,14 +127,13 @@ async def save_definition(
     """Save a new version of a scan definition, even if it is unchanged. Existing runs are not affected.
 
     Raises:
-        Invalid: `name.ambiguous` if the name looks like an ID; `config_profile.unknown`.
+        Invalid: `name.ambiguous` if the name looks like an ID.
         Conflict: `definition.builtin` if the name is that of a built-in definition; `definition.too_many`.
         Forbidden: `run.intrusive`.
     """
     name, body = definition.name, definition.as_json()
     validate_resource_name(name)
-    steps = (await with_profiles(conn, workspace_id, definition)).steps
-    check_permission(steps, may_intrude=audit.may_intrude)
+    check_permission(definition.steps, may_intrude=audit.may_intrude)
     if not audit.may_intrude:
         await _check_no_intrusive_schedule(conn, workspace_id, name)
     if name in BUILTIN:

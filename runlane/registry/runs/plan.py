@@ -49,7 +49,7 @@ class StepPlan:
     toolset: str
     needs: Sequence[str]
     config: Mapping[str, object]
-    """The effective options, including those of the config profile."""
+    """The definition's options, with the run's applied."""
     jobs: int
     is_exact: bool
     """False if upstream steps may discover more, or if counting stopped at `MAX_ADMITTED`."""

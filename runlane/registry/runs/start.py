@@ -5,7 +5,7 @@ start the run's Temporal workflow.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -16,11 +16,12 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
+from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks, query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
-from runlane.db.tables import job_histories, tools, workspaces
+from runlane.db.tables import job_histories, secrets, tools, workspaces
 from runlane.inventory.targets.selection import (
     TargetSelection,
     TargetSource,
@@ -31,7 +32,6 @@ from runlane.inventory.targets.selection import (
 from runlane.inventory.targets.service import get_target_values
 from runlane.registry.definitions.model import BUILTIN, Definition
 from runlane.registry.definitions.permission import check_opt_in, check_permission
-from runlane.registry.definitions.profiles import require_secrets, with_profiles
 from runlane.registry.definitions.service import configure_definition, read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import Priority, RunStatus
@@ -194,7 +194,7 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
     """Store a run, create its first jobs and queue the start of its workflow.
 
     Raises:
-        Invalid: `run.no_target` if there is no target to scan; `run.too_large`; `config_profile.unknown`;
+        Invalid: `run.no_target` if there is no target to scan; `run.too_large`;
             `secret.unknown`; `tool.disabled`; `rate.too_low` if a rate limit would make jobs time out;
             `run.not_intrusive` if a step needs the option `intrusive`.
         Forbidden: `run.intrusive`.
@@ -210,19 +210,16 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:
     """Store a new run without starting its steps, and return its id. Raises the same errors as `start_run`.
 
-    If a step names a config profile, those options are copied into the run.
-
-    Set `merge_only` for a run that scans nothing and only merges stored results. This skips the copying of
-    profiles, and the checks of permission, secrets, rate limits and the number of unfinished runs.
+    Set `merge_only` for a run that scans nothing and only merges stored results. This skips the checks of
+    permission, secrets, rate limits and the number of unfinished runs.
     """
     if not merge_only:
         await _check_noop_enabled(conn, request.definition)
         await check_open_run_limit(conn, request.workspace_id)
-        definition = await with_profiles(conn, request.workspace_id, request.definition)
+        definition = request.definition
         check_permission(definition.steps, may_intrude=request.may_intrude)
         check_opt_in(definition.steps)
-        await require_secrets(conn, request.workspace_id, definition)
-        request = replace(request, definition=definition)
+        await _require_secrets(conn, request.workspace_id, definition)
     statement = insert(job_histories).values(
         workspace_id=request.workspace_id,
         name=request.name,
@@ -310,6 +307,23 @@ async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
             "cancel one."
         )
         raise Conflict(detail, code="run.too_many_open")
+
+
+async def _require_secrets(conn: Connection, workspace_id: UUID, definition: Definition) -> None:
+    """Raise `secret.unknown` if a step's tool options refer to a secret that does not exist."""
+    by_step = {step.step_id: find_secret_names(step.config) for step in definition.steps}
+    if not (referenced := frozenset().union(*by_step.values())):
+        return
+    statement = select(secrets.c.name).filter_by(workspace_id=workspace_id)
+    existing = set(await query.fetch_values(conn, statement.where(query.any_of(secrets.c.name, referenced))))
+    errors = {
+        f"jobs.{step_id}.config": f"Unknown secrets: {', '.join(sorted(missing))}"[:300]
+        for step_id, used in by_step.items()
+        if (missing := used - existing)
+    }
+    if errors:
+        detail = "The options refer to unknown secrets. Create them with `runlane config secret set`."
+        raise Invalid(detail, code="secret.unknown", fields=errors)
 
 
 async def _check_noop_enabled(conn: Connection, definition: Definition) -> None:

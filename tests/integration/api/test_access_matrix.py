@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 # The expected scopes are stated here, independently of the routes that declare them.
 SCOPE_FAMILIES = {
     "targets": "targets target-groups projects networks",
-    "runs": "runs schedules definitions config-profiles secrets imports",
+    "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "assets services urls findings screenshots report statistics workspace",

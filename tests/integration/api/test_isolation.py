@@ -249,7 +249,7 @@ async def test_countless_errors_of_a_worker_are_not_listed(api: ApiHarness) -> N
             "/v1/runs",
             {"tags": ["a"], "definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}},
         ),
-        ("PUT", "/v1/config-profiles", {"tool": "nuclei", "name": "a", "options": TEMPLATES}),
+        ("PUT", "/v1/definitions", {"definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}}),
     ],
 )
 async def test_tool_options_are_validated_off_the_event_loop(

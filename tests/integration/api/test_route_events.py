@@ -70,8 +70,6 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/permission-groups/{permission_group_id}", None),
     ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "sample"}}),
     ("DELETE /v1/definitions/{definition_id}", None),
-    ("PUT /v1/config-profiles", {"tool": "dnsprobe", "name": "sample", "options": {}}),
-    ("DELETE /v1/config-profiles/{profile_id}", None),
     ("POST /v1/connectors", {"manifest": {**MANIFEST, "slug": "sample-echo"}}),
     ("POST /v1/connectors/{slug}/disable", None),
     ("POST /v1/connectors/{slug}/enable", None),

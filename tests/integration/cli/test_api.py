@@ -219,10 +219,7 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
         "admin dlq",
     )
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]
-    cases += [
-        (group, "delete", unknown)
-        for group in ("policy blackout", "policy exclusion", "config profile", "policy rate")
-    ]
+    cases += [(group, "delete", unknown) for group in ("policy blackout", "policy exclusion", "policy rate")]
     cases += [("config secret", "delete", "missing"), ("config connector", "show", "missing")]
     for group, verb, value in cases:
         result = await terminal.run(*group.split(), verb, value)

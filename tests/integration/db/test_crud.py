@@ -10,32 +10,32 @@ from runlane.core.errors import Conflict, NotFound, Stale
 from runlane.db import query
 from runlane.db.connection import Pool
 from runlane.db.crud import Quota, check_version, require_found
-from runlane.db.tables import config_profiles
+from runlane.db.tables import exclusions
 
 pytestmark = pytest.mark.integration
 
 
 async def test_concurrent_writers_cannot_exceed_a_quota(pool: Pool, workspace_id: UUID) -> None:
-    quota = Quota("config_profile", config_profiles, 2)
-    statement = insert(config_profiles).values(workspace_id=workspace_id, tool_id="noop", options={})
+    quota = Quota("exclusion", exclusions, 2)
+    statement = insert(exclusions).values(workspace_id=workspace_id, kind="host")
 
     async def create(name: str) -> None:
         async with pool.acquire() as conn, conn.transaction():
             await quota.reserve(conn, workspace_id)
-            await query.execute(conn, statement.values(name=name))
+            await query.execute(conn, statement.values(value=name))
 
     results = await asyncio.gather(*map(create, "abcdef"), return_exceptions=True)
 
-    assert [entry.code for entry in results if isinstance(entry, Conflict)] == ["config_profile.too_many"] * 4
+    assert [entry.code for entry in results if isinstance(entry, Conflict)] == ["exclusion.too_many"] * 4
     async with pool.acquire() as conn, conn.transaction():
         await quota.reserve(conn, uuid4())
-        await quota.reserve(conn, workspace_id, config_profiles.c.tool_id != "noop")
+        await quota.reserve(conn, workspace_id, exclusions.c.kind != "host")
 
 
 def test_not_found_names_the_missing_value() -> None:
-    with pytest.raises(NotFound, match="Config profile 'fast' not found") as raised:
-        require_found(None, "config_profile", "fast")
-    assert raised.value.code == "config_profile.not_found"
+    with pytest.raises(NotFound, match="Dead letter 'fast' not found") as raised:
+        require_found(None, "dead_letter", "fast")
+    assert raised.value.code == "dead_letter.not_found"
 
 
 def test_stale_update_names_both_versions() -> None:

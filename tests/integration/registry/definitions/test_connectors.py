@@ -21,7 +21,6 @@ from runlane.registry.definitions.connectors import (
     save_connector,
     set_connector_enabled,
 )
-from runlane.registry.definitions.profiles import NewProfile, save_profile
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.runs.explain import explain_job, explain_run
@@ -237,7 +236,7 @@ async def test_disabling_a_connector_releases_its_unclaimed_jobs(pool: Pool, wor
     ]
 
 
-async def test_manifest_validates_step_profile_and_run_options(pool: Pool, workspace_id: UUID) -> None:
+async def test_manifest_validates_step_and_run_options(pool: Pool, workspace_id: UUID) -> None:
     await add(pool, workspace_id)
     step = {"run": "echo", "config": {"times": 99, "evil": "--privileged"}}
 
@@ -249,20 +248,12 @@ async def test_manifest_validates_step_profile_and_run_options(pool: Pool, works
         graph = await read_definition(
             conn, workspace_id, {"name": "t", "jobs": {"a": {"run": "echo"}, "b": {"run": "noop"}}}
         )
-        with pytest.raises(Invalid) as of_profile:
-            await save_profile(conn, NewProfile(workspace_id, "echo", "p", {"times": "x"}), AuditContext())
-        async with conn.transaction():
-            saved = await save_profile(
-                conn, NewProfile(workspace_id, "echo", "p", {"times": 2}), AuditContext()
-            )
     with pytest.raises(Invalid) as of_run:
         graph.with_config({"a": {"times": 0}})
 
     assert set(of_step.value.fields) == {"jobs.a.config.times", "jobs.a.config.evil"}
     assert set(unknown.value.fields) == {"jobs.a.run"}
-    assert set(of_profile.value.fields) == {"options.times"}
     assert set(of_run.value.fields) == {"config.a.times"}
-    assert saved.tool_id == graph.steps[0].tool_id
     shared = graph.with_config({"*": {"times": 4}}).steps
     assert [step.config for step in shared] == [{"times": 4}, {}]  # noop has no such option.
     assert graph.as_json()["jobs"]["a"]["run"] == "echo"  # type: ignore[index]  # an object

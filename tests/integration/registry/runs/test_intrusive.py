@@ -122,7 +122,6 @@ async def test_analyst_cannot_start_or_store_intrusive_options(
         ("POST", "/v1/runs?plan=true", body),
         ("POST", "/v1/schedules", body | {"name": "nightly", "cron": "0 3 * * *"}),
         ("PUT", "/v1/definitions", {"definition": definition("netcheck", options)}),
-        ("PUT", "/v1/config-profiles", {"tool": "netcheck", "name": "own", "options": options}),
     ):
         assert_problem(await analyst.http.request(method, path, json=json), 403, "run.intrusive")
 
@@ -131,15 +130,12 @@ async def test_analyst_cannot_use_what_an_administrator_saved(
     admin: Caller, analyst: Caller, run: dict[str, Any]
 ) -> None:
     await admin.http.put("/v1/definitions", json={"definition": run["definition"]})
-    await admin.http.put("/v1/config-profiles", json={"tool": "portprobe", "name": "p", "options": INTRUSIVE})
     created = await admin.http.post("/v1/schedules", json=run | {"name": "nightly", "cron": "0 3 * * *"})
     schedule = created.headers["Location"]
     paused = (await analyst.http.post(f"{schedule}/pause")).json()
 
     for response in (
         await analyst.http.post("/v1/runs", json=run | {"definition": "scan"}),
-        await analyst.http.post("/v1/runs", json=run | {"definition": definition(config_profile="p")}),
-        await analyst.http.put("/v1/definitions", json={"definition": definition(config_profile="p")}),
         await analyst.http.post(f"{schedule}/run"),
         await analyst.http.post(f"{schedule}/resume"),
         await analyst.http.patch(
@@ -164,16 +160,13 @@ async def test_analyst_cannot_repeat_or_resume_an_intrusive_run(
     assert (await admin.http.post(f"{path}/rerun")).status_code == 202
 
 
-async def test_analysts_automation_stops_when_its_profile_becomes_intrusive(
+async def test_analysts_schedule_stops_when_its_definition_becomes_intrusive(
     api: ApiHarness, admin: Caller, analyst: Caller, run: dict[str, Any], settings: Settings
 ) -> None:
-    profile = {"tool": "portprobe", "name": "p", "options": {}}
-    await admin.http.put("/v1/config-profiles", json=profile)
-    triggered = definition(config_profile="p") | {"on": "target.created"}
-    assert (await analyst.http.put("/v1/definitions", json={"definition": triggered})).status_code == 200
+    assert (await analyst.http.put("/v1/definitions", json={"definition": definition()})).status_code == 200
     body = run | {"definition": "scan", "name": "nightly", "cron": "0 3 * * *"}
     schedule = (await analyst.http.post("/v1/schedules", json=body)).headers["Location"]
-    await admin.http.put("/v1/config-profiles", json=profile | {"options": INTRUSIVE})
+    await admin.http.put("/v1/definitions", json={"definition": run["definition"]})
     approved = run["definition"] | {"name": "approved", "on": "target.created"}
     await admin.http.put("/v1/definitions", json={"definition": approved})
 

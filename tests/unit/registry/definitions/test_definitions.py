@@ -236,7 +236,7 @@ def test_yaml_dates_and_keys_are_read_as_strings() -> None:
     assert (definition.name, definition.steps[0].step_id) == ("2026-12-01", "1")
 
 
-@pytest.mark.parametrize("key", ["name", "run", "needs", "config", "config_profile", "tolerance"])
+@pytest.mark.parametrize("key", ["name", "run", "needs", "config", "tolerance"])
 @pytest.mark.parametrize("value", [None, True, 1.5, [[]]])
 def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: object) -> None:
     document: dict[str, object] = {"name": "n", "jobs": {"a": {"run": "noop", key: value}}}
@@ -250,13 +250,13 @@ def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: o
 def test_errors_do_not_repeat_oversized_names() -> None:
     name = "x" * 10_000
 
-    with pytest.raises(Invalid) as profile:
-        parse_definition({"name": "scan", "jobs": {"a": {"run": "dnsprobe", "config_profile": name}}})
+    with pytest.raises(Invalid) as label:
+        parse_definition({"name": "scan", "jobs": {"a": {"run": "dnsprobe", "name": name}}})
     with pytest.raises(Invalid) as step:
         BUILTIN["domain_discovery"].with_config({name: {}})
 
-    assert list(profile.value.fields) == ["jobs.a.config_profile"]
-    assert len(str(profile.value.fields)) < 300
+    assert list(label.value.fields) == ["jobs.a.name"]
+    assert len(str(label.value.fields)) < 300
     assert len(str(step.value.fields)) < 300
 
 
