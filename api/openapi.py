@@ -16,7 +16,7 @@ act on the key's workspace. Errors are RFC 9457 problem documents with a stable 
 """
 
 TAGS: Final = {
-    "targets": "Domains, addresses and address ranges to scan, and named groups of them.",
+    "targets": "Domains, addresses and address ranges to scan.",
     "networks": "Internal networks that only their own workers can reach.",
     "projects": "Sets of assets selected by rules.",
     "definitions": "Saved scan definitions.",

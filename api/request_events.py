@@ -1,8 +1,8 @@
 """The `@emits` decorator, which publishes an audit event for a successful API request.
 
     @router.post("")
-    @emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=response_fields("name"))
-    async def create_group(access: WriteTargets, body: ...) -> ...:
+    @emits(EVENT_CATALOG.asset_group.created, names.project_subject, metadata=response_fields("name"))
+    async def create_project(access: WriteTargets, body: ...) -> ...:
 
 The event is written in the request's transaction, so the request fails if the event cannot be written.
 Source: event bridge specification, "Publishing".
@@ -37,17 +37,12 @@ def response_fields(*fields: str) -> Extractor:
     return lambda _body, response: response.model_dump(mode="json", include=set(fields))
 
 
-def has_changed(response: BaseModel) -> bool:
-    return bool(getattr(response, "changed", False))
-
-
 def emits(
     leaf: Leaf[RequestT],
     subject: Callable[[UUID], str],
     *,
     changes: Extractor = lambda body, _response: body,
     metadata: Extractor = lambda _body, _response: {},
-    when: Callable[[BaseModel], bool] = lambda _response: True,
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
     """Return a decorator that makes a route publish an event when it succeeds.
 
@@ -56,7 +51,6 @@ def emits(
         subject: Converts the response's `id` to the event's subject, such as `run/<id>`.
         changes: Builds the event's `changes` field from the request body and the response.
         metadata: Builds the event's `metadata` field from the request body and the response.
-        when: Takes the response and returns whether to publish the event.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.
@@ -74,8 +68,6 @@ def emits(
         @wraps(route)
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> ResponseT:
             response = await route(*args, **kwargs)
-            if not when(response):
-                return response
             access, model = cast("Access", kwargs["access"]), kwargs.get("body")
             body = model.model_dump(mode="json", exclude_unset=True) if isinstance(model, BaseModel) else {}
             reason = cast("str | None", kwargs.get("reason", body.pop("reason", None)))

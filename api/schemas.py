@@ -16,6 +16,7 @@ from pydantic import (
 )
 
 from runlane.core.json_values import check_complexity, find_unstorable
+from runlane_sdk.scope import Entries, Scope
 
 ItemT = TypeVar("ItemT")
 
@@ -59,6 +60,25 @@ class ResponseModel(BaseModel):
     model_config = ConfigDict(frozen=True, from_attributes=True)
 
 
+ScopeField = Annotated[Scope, Field(default_factory=Scope)]
+"""The field `scope` of a request body."""
+
+
+class ScopeParams(RequestModel):
+    """A scope as query parameters or form fields."""
+
+    target: Entries = Field(default=[], description="A target's value or ID. Repeatable.")
+    host: Entries = Field(default=[], description="A host name, address, `*.DOMAIN` or CIDR. Repeatable.")
+    tag: Entries = Field(default=[], description="A tag of targets. Repeatable.")
+    project: Entries = Field(default=[], description="A project's name or ID. Repeatable.")
+
+    @property
+    def scope(self) -> Scope:
+        return Scope(targets=self.target, hosts=self.host, tags=self.tag, projects=self.project)
+
+
+SCOPE_PARAMS: Final = set(ScopeParams.model_fields)
+
 NetworkRef = Annotated[
     Annotated[Printable, StringConstraints(min_length=1, max_length=100)] | None,
     Field(description="Name or id of the internal network, or null for none."),
@@ -73,11 +93,7 @@ DefinitionSource = Annotated[
     ),
 ]
 TargetIds = Annotated[list[UUID], Field(max_length=1000, description="Ids of existing targets.")]
-GroupRef = Annotated[Printable, StringConstraints(max_length=100)]
 TagName = Annotated[Printable, StringConstraints(max_length=64)]
-GroupNames = Annotated[
-    list[GroupRef], Field(max_length=100, description="Select the targets in these groups, by name or id.")
-]
 TagNames = Annotated[
     list[TagName], Field(max_length=20, description="Select targets with any of these tags.")
 ]

@@ -7,7 +7,6 @@ from uuid import UUID
 from pydantic import Field
 
 from api.schemas import (
-    GroupRef,
     NetworkRef,
     Printable,
     ReasonRequest,
@@ -31,14 +30,13 @@ class WeeklyWindow(RequestModel):
 class NewBlackout(ReasonRequest):
     """A request to create a one-off or weekly blackout window.
 
-    It applies to the whole workspace unless `target_id`, `group`, `tag` or `network` is set.
+    It applies to the whole workspace unless `target_id`, `tag` or `network` is set.
     """
 
     starts_at: Timestamp | None = None
     ends_at: Timestamp | None = None
     weekly: WeeklyWindow | None = None
     target_id: UUID | None = Field(default=None, description="Cover only this target.")
-    group: GroupRef | None = Field(default=None, description="Cover only this target group (name or id).")
     tag: TagName | None = Field(default=None, description="Cover only targets with this tag.")
     network: NetworkRef = Field(default=None, description="Cover only this internal network (name or id).")
     policy: BlackoutPolicy = Field(
@@ -51,7 +49,6 @@ class Blackout(ResponseModel):
 
     id: UUID
     target_id: UUID | None
-    group_id: UUID | None
     tag: str | None
     network_id: UUID | None
     policy: BlackoutPolicy

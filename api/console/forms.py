@@ -17,6 +17,7 @@ from api.etags import etag
 from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
+from runlane_sdk.scope import Scope
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 Values: TypeAlias = Mapping[str, Sequence[str]]
@@ -57,6 +58,18 @@ class Field:
 
 REASON: Final = Field("reason", help="Recorded in the audit log.")
 IDS: Final = Field("ids", "Selection", kind="hidden")
+
+
+def scope_fields(current: Scope | None = None) -> list[Field]:
+    """Return the inputs of a form whose model inherits `ScopeParams`. `current` has names, not IDs."""
+    texts = {
+        "target": ("Targets", "With all of their hosts. Separate values with commas."),
+        "host": ("Hosts", "Such as www.example.com, *.dev.example.com or 192.0.2.0/28."),
+        "tag": ("Target tags", ""),
+        "project": ("Projects", ""),
+    }
+    values = current.as_query() if current else {}
+    return [Field(name, *texts[name], default=values.get(name)) for name in texts]
 
 
 @dataclass(frozen=True)
@@ -220,15 +233,16 @@ def blame(name: str) -> Iterator[None]:
 def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[str, str]:
     """Return validation errors keyed by form field name, so that each can be shown next to its field.
 
-    For example, an error for `config.url` is assigned to the field `config_url` or `url`.
+    For example, an error for `config.url` is assigned to the field `config_url` or `url`, and one for
+    `scope.tags` to `tag`.
     """
     names = {field.name for field in fields}
-    return {
-        next(
-            (name for name in (path.replace(".", "_"), *path.split(".")[::-1]) if name in names), path
-        ): message
-        for path, message in errors.items()
-    }
+
+    def find_field(path: str) -> str:
+        candidates = (path.replace(".", "_"), *path.split(".")[::-1], *re.findall(r"scope\.(\w+)s", path))
+        return next((name for name in candidates if name in names), path)
+
+    return {find_field(path): message for path, message in errors.items()}
 
 
 class Versioned(RequestModel):

@@ -36,7 +36,7 @@ NAVIGATION: Final = {
         "/screenshots",
     ),
     "Advisories": ("/advisories", "/advisories/sources"),
-    "Targets": ("/targets", "/groups", "/projects"),
+    "Targets": ("/targets", "/projects"),
     "Scans": ("/runs", "/schedules", "/definitions"),
     "Scope": ("/scope",),
     "Notifications": ("/notifications",),

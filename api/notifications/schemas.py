@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
-from api.schemas import GroupRef, Name, Printable, ReasonRequest, RequestModel, ResponseModel
+from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
 from runlane.alerts.messages.model import DigestEntry
 from runlane.bridge.events import Severity
 
@@ -83,7 +83,6 @@ class NewNotificationRule(ReasonRequest):
     )
     severity: MinSeverity = Severity.MEDIUM
     target_id: UUID | None = Field(default=None, description="Match only events about this target.")
-    group: GroupRef | None = Field(default=None, description="Match only targets in this group (name or ID).")
     recipients: list[Name] = Field(
         default_factory=list,
         max_length=100,
@@ -106,7 +105,6 @@ class NotificationRule(ResponseModel):
     types: list[str]
     severity: Severity = Field(validation_alias="min_severity")
     target_id: UUID | None
-    group_id: UUID | None
     recipients: list[str]
     enabled: bool
     created_by: str | None

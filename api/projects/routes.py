@@ -1,6 +1,6 @@
 """Routes for projects, which are named sets of assets selected by rules."""
 
-from typing import Annotated
+from typing import Annotated, Final
 from uuid import UUID
 
 from fastapi import Path, Response
@@ -9,13 +9,18 @@ from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetail, ProjectPatch, ProjectRule
+from api.request_events import emits, response_fields
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
+from runlane.bridge.events import EVENT_CATALOG
+from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
 
 router = create_router("projects")
+
+_METADATA: Final = response_fields("name", "assets")
 
 ProjectId = Annotated[UUID, Path(description="The project's ID.")]
 
@@ -28,6 +33,7 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 
 
 @router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))
+@emits(EVENT_CATALOG.asset_group.created, names.project_subject, metadata=_METADATA)
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Create a project: a set of assets that is defined by rules.
 
@@ -48,6 +54,7 @@ async def get_project(access: ReadTargets, project_id: ProjectId, response: Resp
 
 
 @router.patch("/projects/{project_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired))
+@emits(EVENT_CATALOG.asset_group.updated, names.project_subject, metadata=_METADATA)
 async def update_project(
     access: WriteTargets,
     project_id: ProjectId,
@@ -65,6 +72,7 @@ async def update_project(
 
 
 @router.delete("/projects/{project_id}", responses=problems(NotFound))
+@emits(EVENT_CATALOG.asset_group.deleted, names.project_subject, metadata=_METADATA)
 async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
 ) -> ProjectDetail:

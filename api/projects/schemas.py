@@ -37,7 +37,7 @@ class ProjectPatch(RequestModel):
 
 
 class NormalizedProjectRule(ResponseModel):
-    """A stored rule that selects assets for a project. It refers to targets and groups by ID."""
+    """A stored rule that selects assets for a project. It refers to targets by ID."""
 
     kind: RuleKind
     value: str

@@ -9,7 +9,6 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.dependencies import PageQuery
 from api.schemas import (
     DefinitionSource,
-    GroupNames,
     Name,
     Printable,
     ReasonRequest,
@@ -36,7 +35,6 @@ class NewRun(RequestModel):
 
     definition: DefinitionSource
     targets: TargetIds = Field(default_factory=list)
-    groups: GroupNames = Field(default_factory=list)
     tags: TagNames = Field(default_factory=list)
     name: Name | None = Field(
         None, description="Defaults to the name of a custom definition, or of a target."

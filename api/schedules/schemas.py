@@ -9,7 +9,6 @@ from pydantic import Field, StringConstraints
 from api.runs.schemas import NewRun
 from api.schemas import (
     DefinitionSource,
-    GroupNames,
     JsonObject,
     Printable,
     RequestModel,
@@ -59,7 +58,7 @@ CatchUpSeconds = Annotated[
     ),
 ]
 
-_RUN_FIELDS: Final = {"definition", "targets", "groups", "tags", "config", "priority"}
+_RUN_FIELDS: Final = {"definition", "targets", "tags", "config", "priority"}
 """The fields of the run template. All others except `name` define the timing."""
 
 
@@ -94,7 +93,6 @@ class ScheduleUpdate(RequestModel):
     name: ScheduleName | None = None
     definition: DefinitionSource | None = None
     targets: TargetIds | None = None
-    groups: GroupNames | None = None
     tags: TagNames | None = None
     config: StepOptions | None = None
     priority: Priority | None = None
@@ -146,7 +144,6 @@ class ScheduledRun(ResponseModel):
 
     definition: str | JsonObject
     targets: list[UUID]
-    groups: list[UUID]
     tags: list[str]
     config: dict[str, dict[str, object]]
     priority: Priority

@@ -1,1 +1,1 @@
-"""The API for targets and target groups."""
+"""The API for targets."""

@@ -1,24 +1,16 @@
-"""Routes for targets and target groups."""
+"""Routes for targets."""
 
-from typing import Annotated, Final
+from typing import Annotated
 from uuid import UUID
 
-from fastapi import Path, Query, Response
+from fastapi import Path, Query
 
-from api.dependencies import Paging, ReadTargets, WriteTargets
-from api.etags import IfMatch, parse_if_match, with_etag
+from api.dependencies import ReadTargets, WriteTargets
 from api.problems import problems
-from api.request_events import emits, has_changed, response_fields
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import PageOf
 from api.targets.schemas import (
-    Group,
-    GroupChanged,
-    GroupDetail,
-    GroupMembers,
-    GroupPatch,
     MoveTargetRequest,
-    NewGroup,
     NewTarget,
     Target,
     TargetImport,
@@ -27,10 +19,8 @@ from api.targets.schemas import (
     UpdateTagsRequest,
     UpdateTagsResult,
 )
-from runlane.bridge.events import EVENT_CATALOG
-from runlane.core import names
-from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.inventory.targets import groups, service
+from runlane.core.errors import Conflict, NotFound
+from runlane.inventory.targets import service
 from runlane.inventory.targets.service import ImportRequest, TagUpdate
 from runlane.registry.jobs import target_moves
 
@@ -72,8 +62,8 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 
 @router.post("/targets/tags", responses=problems(NotFound))
 async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> UpdateTagsResult:
-    """Add and remove tags on the targets selected by `targets`, `groups` or `tags`. Idempotent."""
-    request = TagUpdate(body.targets, body.groups, body.tags, body.add, body.remove)
+    """Add and remove tags on the targets selected by `targets` or `tags`. Idempotent."""
+    request = TagUpdate(body.targets, body.tags, body.add, body.remove)
     changed = await service.update_tags(
         access.conn, access.workspace_id, request, access.audit_context(body.reason)
     )
@@ -106,89 +96,3 @@ async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTarge
     return Target.model_validate(
         await target_moves.move_target(conn, access.workspace_id, target_id, body.network, audit)
     )
-
-
-GROUP_METADATA: Final = response_fields("name", "members", "targets", "changed")
-"""The response fields that group events carry as metadata."""
-
-GroupId = Annotated[UUID, Path(description="The target group's ID.")]
-
-
-@router.get("/target-groups")
-async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group]:
-    """List target groups, sorted by `created_at` or `name`."""
-    page = await groups.list_groups(access.conn, access.workspace_id, query.page)
-    return PageOf[Group].model_validate(page)
-
-
-@router.post("/target-groups", status_code=201, responses=problems(Conflict))
-@emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=GROUP_METADATA)
-async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
-    """Create a target group. A target joins it automatically if the target has all of the group's `tags`."""
-    conn, creator = access.conn, access.principal.name
-    group = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
-    return with_etag(response, GroupDetail.model_validate(group))
-
-
-@router.get("/target-groups/{group_id}", responses=problems(NotFound))
-async def get_target_group(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
-    """Get a target group with its member counts."""
-    group = await groups.get_group(access.conn, access.workspace_id, group_id)
-    return with_etag(response, GroupDetail.model_validate(group))
-
-
-@router.patch(
-    "/target-groups/{group_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired)
-)
-@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA)
-async def update_target_group(
-    access: WriteTargets, group_id: GroupId, body: GroupPatch, response: Response, if_match: IfMatch = None
-) -> GroupDetail:
-    """Rename a target group or replace its tags. Send its `ETag` in `If-Match`."""
-    changes = groups.GroupUpdate(parse_if_match(if_match), body.name, body.tags)
-    group = await groups.update_group(access.conn, access.workspace_id, group_id, changes)
-    return with_etag(response, GroupDetail.model_validate(group))
-
-
-@router.delete("/target-groups/{group_id}", responses=problems(NotFound, Conflict))
-@emits(EVENT_CATALOG.asset_group.deleted, names.group_subject, metadata=GROUP_METADATA)
-async def delete_target_group(
-    access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
-) -> GroupDetail:
-    """Delete a target group, keeping its targets.
-
-    This fails if a schedule, blackout window, notification rule or project uses the group.
-    """
-    group = await groups.delete_group(access.conn, access.workspace_id, group_id)
-    return GroupDetail.model_validate(group)
-
-
-@router.get("/target-groups/{group_id}/targets", responses=problems(NotFound))
-async def list_target_group_targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
-    """List a group's current targets, sorted by `value` or `created_at`."""
-    await groups.get_group(access.conn, access.workspace_id, group_id)
-    page = await groups.list_group_targets(access.conn, access.workspace_id, group_id, query.page)
-    return PageOf[Target].model_validate(page)
-
-
-@router.post("/target-groups/{group_id}/members", responses=problems(NotFound))
-@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA, when=has_changed)
-async def add_target_group_members(
-    access: WriteTargets, group_id: GroupId, body: GroupMembers
-) -> GroupChanged:
-    """Add targets to a target group. If any of them does not exist, none is added. Idempotent."""
-    members = groups.MemberSelection(body.targets, body.values, body.tags)
-    group = await groups.add_members(access.conn, access.workspace_id, group_id, members)
-    return GroupChanged.model_validate(group)
-
-
-# A POST, because up to 10,000 members need a request body, which DELETE does not define.
-@router.post("/target-groups/{group_id}/members/remove", responses=problems(NotFound))
-@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA, when=has_changed)
-async def remove_target_group_members(
-    access: WriteTargets, group_id: GroupId, body: GroupMembers
-) -> GroupChanged:
-    """Remove targets from a target group. Targets that are not in the group are ignored."""
-    members = groups.MemberSelection(body.targets, body.values, body.tags)
-    group = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
-    return GroupChanged.model_validate(group)

@@ -1,14 +1,12 @@
-"""Request and response models for targets and target groups."""
+"""Request and response models for targets."""
 
 from datetime import datetime
-from typing import Annotated
 from uuid import UUID
 
-from pydantic import Field, StringConstraints
+from pydantic import Field
 
 from api.dependencies import PageQuery
 from api.schemas import (
-    GroupNames,
     NetworkRef,
     Printable,
     ReasonRequest,
@@ -91,7 +89,6 @@ class UpdateTagsRequest(ReasonRequest):
     """A selection of targets, and the tags to add to and remove from them."""
 
     targets: TargetIds = Field(default_factory=list)
-    groups: GroupNames = Field(default_factory=list)
     tags: TagNames = Field(default_factory=list)
     add: list[TagName] = Field(default_factory=list, max_length=20)
     remove: list[TagName] = Field(default_factory=list, max_length=20)
@@ -101,57 +98,3 @@ class UpdateTagsResult(ResponseModel):
     """The result of a tag update."""
 
     changed: int = Field(description="The number of targets whose tags changed.")
-
-
-GroupName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
-GroupTags = Annotated[
-    list[TagName], Field(max_length=20, description="Targets with all of these tags belong to the group.")
-]
-
-
-class NewGroup(RequestModel):
-    """A target group to create."""
-
-    name: GroupName
-    tags: GroupTags = Field(default_factory=list)
-
-
-class GroupPatch(RequestModel):
-    """Changes to a target group. Omitted fields are kept."""
-
-    name: GroupName | None = None
-    tags: GroupTags | None = None
-
-
-class GroupMembers(ReasonRequest):
-    """The targets to add to or remove from a group. Set at least one of `targets`, `values` and `tags`."""
-
-    targets: list[UUID] = Field(default_factory=list, max_length=10_000, description="Target IDs.")
-    values: list[Annotated[Printable, StringConstraints(max_length=253)]] = Field(
-        default_factory=list, max_length=10_000, description="Target values, such as domain names."
-    )
-    tags: TagNames = Field(default_factory=list)
-
-
-class Group(ResponseModel):
-    """A named set of targets."""
-
-    id: UUID
-    name: str
-    tags: list[str]
-    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
-    created_by: str | None
-    created_at: datetime
-
-
-class GroupDetail(Group):
-    """A target group with its member counts."""
-
-    members: int = Field(description="The number of explicitly added targets.")
-    targets: int = Field(description="The total number of targets, including those matched by tags.")
-
-
-class GroupChanged(GroupDetail):
-    """A target group, as it is after targets were added to it or removed from it."""
-
-    changed: int = Field(description="The number of members added or removed.")

@@ -39,8 +39,7 @@ _BULK_EVENTS: Final[Mapping[str, tuple[RuleKind, ...]]] = {
     EVENT_CATALOG.project.created.name: (),
     EVENT_CATALOG.project.updated.name: (),
     EVENT_CATALOG.target.deleted.name: tuple(RuleKind),
-    EVENT_CATALOG.target.updated.name: (RuleKind.TAG, RuleKind.GROUP),
-    EVENT_CATALOG.asset_group.updated.name: (RuleKind.GROUP,),
+    EVENT_CATALOG.target.updated.name: (RuleKind.TAG,),
     EVENT_CATALOG.vulnerability.bulk_updated.name: (RuleKind.SEVERITY,),
 }
 """Events that can affect many assets, with the rule kinds to reevaluate. Empty: only the event's project."""

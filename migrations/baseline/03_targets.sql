@@ -1,4 +1,4 @@
--- Targets, target groups and projects.
+-- Targets and projects.
 
 -- An asset belongs to every target whose path is a prefix of its own. A dot ends each prefix that can be a target:
 -- a label, or one of the last ten bits (1,024 addresses).
@@ -53,29 +53,6 @@ CREATE INDEX targets_network ON targets (network_id) WHERE network_id IS NOT NUL
 CREATE INDEX targets_deleted ON targets (workspace_id, id) WHERE deleted_at IS NOT NULL;
 CREATE INDEX targets_path ON targets (workspace_id, path) WHERE path IS NOT NULL;
 
-CREATE TABLE target_groups (
-  id uuid PRIMARY KEY DEFAULT uuidv7(),
-  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
-  tags text[] NOT NULL DEFAULT '{}',
-  version integer NOT NULL DEFAULT 1,
-  created_by text,
-  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE (workspace_id, id),
-  UNIQUE (workspace_id, name)
-);
-COMMENT ON TABLE target_groups IS 'A named set of targets: explicit members plus those matching its tags.';
-COMMENT ON COLUMN target_groups.tags IS 'Also include targets that have all these tags.';
-
-CREATE TABLE target_group_members (
-  workspace_id uuid NOT NULL,
-  group_id uuid NOT NULL,
-  target_id uuid NOT NULL,
-  PRIMARY KEY (group_id, target_id),
-  FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id) ON DELETE CASCADE,
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
-);
-
 CREATE TABLE projects (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
@@ -102,7 +79,7 @@ CREATE TABLE project_scopes (
   workspace_id uuid NOT NULL,
   project_id uuid NOT NULL,
   kind text NOT NULL
-    CHECK (kind IN ('domain', 'cidr', 'target', 'group', 'tag', 'port', 'technology', 'severity')),
+    CHECK (kind IN ('domain', 'cidr', 'target', 'tag', 'port', 'technology', 'severity')),
   value text NOT NULL CHECK (length(value) BETWEEN 1 AND 253),
   UNIQUE (workspace_id, id),
   UNIQUE (project_id, kind, value),

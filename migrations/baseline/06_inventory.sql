@@ -46,6 +46,45 @@ CREATE TABLE project_assets (
 );
 CREATE INDEX project_assets_by_asset ON project_assets (workspace_id, asset_id);
 
+-- Whether the `hosts` of a scope name a host, its domain as `*.DOMAIN`, or a range that contains it.
+CREATE FUNCTION runlane_is_listed(hosts jsonb, host text) RETURNS boolean
+LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE AS $$
+DECLARE
+  address inet;
+BEGIN
+  IF hosts IS NULL OR host IS NULL THEN
+    RETURN false;
+  ELSIF pg_input_is_valid(host, 'inet') THEN
+    address := host;
+  END IF;
+  RETURN hosts ? host OR EXISTS (
+    SELECT FROM jsonb_array_elements_text(hosts) entry
+    WHERE CASE WHEN entry ^@ '*.' THEN right('.' || host, length(entry) - 1) = substr(entry, 2)
+               WHEN entry LIKE '%/%' THEN address <<= entry::inet END);
+END $$;
+
+-- Whether a host, or a target's value, is in a resolved scope now. See `runlane/inventory/scopes.py`.
+CREATE FUNCTION runlane_in_scope(scope jsonb, workspace uuid, network uuid, host text) RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+DECLARE
+  host_path text COLLATE "C";
+BEGIN
+  IF NOT scope @? '$.*[*]' OR runlane_is_listed(scope -> 'hosts', host) THEN
+    RETURN true;
+  ELSIF host IS NULL THEN
+    RETURN false;
+  END IF;
+  host_path := runlane_path(network, host);
+  RETURN scope ?| '{targets,tags}' AND EXISTS (
+      SELECT FROM unnest(runlane_path_prefixes(host_path)) AS prefix,
+        LATERAL (SELECT id, tags FROM targets WHERE workspace_id = workspace AND path = prefix OFFSET 0) t
+      WHERE scope -> 'targets' ? t.id::text OR scope -> 'tags' ?| t.tags)
+    OR scope ? 'projects' AND EXISTS (
+      SELECT FROM (SELECT id FROM assets WHERE workspace_id = workspace AND path = host_path OFFSET 0) a,
+        LATERAL (SELECT project_id FROM project_assets WHERE workspace_id = workspace AND asset_id = a.id OFFSET 0) m
+      WHERE scope -> 'projects' ? m.project_id::text);
+END $$;
+
 CREATE TABLE ports (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

@@ -103,7 +103,6 @@ CREATE TABLE blackout_windows (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   target_id uuid,
-  group_id uuid,
   tag text CHECK (length(tag) BETWEEN 1 AND 64),
   network_id uuid,
   policy text NOT NULL DEFAULT 'finish' CHECK (policy IN ('finish', 'cancel')),
@@ -116,12 +115,11 @@ CREATE TABLE blackout_windows (
   reason text,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  CHECK (num_nonnulls(target_id, group_id, tag, network_id) <= 1),
+  CHECK (num_nonnulls(target_id, tag, network_id) <= 1),
   CHECK (starts_at < ends_at),
   CHECK (num_nonnulls(starts_at, ends_at) IN (0, 2) AND num_nonnulls(weekdays, begins, ends, time_zone) IN (0, 4)),
   CHECK ((starts_at IS NULL) <> (weekdays IS NULL)),
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
-  FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
 COMMENT ON COLUMN blackout_windows.policy IS 'Whether running jobs finish or are requeued.';

@@ -7,16 +7,13 @@ CREATE TABLE notification_rules (
   event_types text[] NOT NULL DEFAULT '{}' CHECK (cardinality(event_types) <= 50),
   min_severity text NOT NULL CHECK (min_severity IN ('info', 'low', 'medium', 'high', 'critical')),
   target_id uuid,
-  group_id uuid,
   recipients text[] NOT NULL DEFAULT '{}' CHECK (cardinality(recipients) <= 100),
   enabled boolean NOT NULL DEFAULT true,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   updated_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   UNIQUE (workspace_id, name),
-  CHECK (num_nonnulls(target_id, group_id) <= 1),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
-  FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id)
+  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON COLUMN notification_rules.event_types IS 'Types or prefixes; empty matches all.';
 COMMENT ON COLUMN notification_rules.recipients IS 'API key names; empty means all readers.';

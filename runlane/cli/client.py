@@ -86,7 +86,6 @@ _RESOURCES: Final = {
     "sources": ("Source", "knowledge sources"),
     "steps": ("Step", "run show RUN"),
     "subjects": ("Subject", "knowledge search WORDS"),
-    "target-groups": ("Target group", "target group list"),
     "work-items": ("Work item", "work list"),
     "workspaces": ("Workspace", "admin workspace list"),
 }
@@ -94,7 +93,6 @@ _RESOURCES: Final = {
 
 _HINTS: Final = {
     "definition.unknown": "runlane config definition list",
-    "group.not_found": "runlane target group list",
     "network.not_found": "runlane target network list",
     "target.not_found": "runlane target list",
     "target.address_refused": (

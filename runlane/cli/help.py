@@ -110,7 +110,7 @@ run list --status failed --since 24h
 run show @last
 run diff @last
 run cancel @last --reason 'Wrong target'
-run plan --group production
+run plan --tag production
 run rerun @last --from ports
 run watch @last --timeout 600
 run import nmap.xml nuclei.jsonl
@@ -125,8 +125,6 @@ status
 target create 10.1.2.0/24 --network office
 target import targets.csv
 target tag prod --target lab.test
-target group create production --tag prod
-target group add production lab.test
 target network create office 10.1.0.0/16
 work enqueue @items.json
 work list --status failed

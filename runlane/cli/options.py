@@ -1,15 +1,18 @@
 """Options and argument parsers shared by several command groups."""
 
+import inspect
 import json
 import os
+import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import wraps
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, Final
 
 import typer
 
-from runlane.cli.client import ApiClient, Json
+from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 
 DEFAULT_DEFINITION = "domain_discovery"
@@ -42,9 +45,6 @@ Targets = Annotated[
     list[str] | None,
     typer.Option("--target", "-t", help="Target value, ID or ID suffix. Repeatable."),
 ]
-Groups = Annotated[
-    list[str] | None, typer.Option("--group", "-g", help="Target group name or ID. Repeatable.")
-]
 Tags = Annotated[list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")]
 Definition = Annotated[
     str,
@@ -68,23 +68,66 @@ Allow = Annotated[
 ]
 
 
+_SCOPE_OPTIONS: Final = {
+    "target": typer.Option("--target", "-t", help="A target's value or ID, with all its hosts. Repeatable."),
+    "host": typer.Option("--host", help="A host name, address, *.DOMAIN or CIDR. Repeatable."),
+    "tag": typer.Option("--tag", help="The targets with this tag. Repeatable."),
+    "project": typer.Option("--project", help="The hosts of this project (name or ID). Repeatable."),
+}
+
+
+def with_scope(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace a command's parameter `scope` with the options --target, --host, --tag and --project.
+
+    The command receives them in the form of a request body, such as `{"tags": ["shop"]}`, or `{}`.
+    """
+
+    @wraps(command)
+    def run(**options: Any) -> None:
+        scope = {f"{name}s": values for name in _SCOPE_OPTIONS if (values := options.pop(name))}
+        if "targets" in scope:
+            scope["targets"] = [expand_target(text) for text in scope["targets"]]
+        command(scope=scope, **options)
+
+    kind = inspect.Parameter.KEYWORD_ONLY
+    added = [
+        inspect.Parameter(name, kind, default=None, annotation=Annotated[list[str] | None, option])
+        for name, option in _SCOPE_OPTIONS.items()
+    ]
+    own = [each.replace(kind=kind) for each in inspect.signature(command).parameters.values()]
+    parameters = [each for parameter in own for each in (added if parameter.name == "scope" else [parameter])]
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    return run
+
+
+def expand_target(text: str) -> str:
+    """Expand `@last` or an ID suffix to a target's ID. The API looks up everything else."""
+    if not re.fullmatch(r"@last|…?[0-9a-fA-F-]{1,35}", text):
+        return text
+    with open_client() as client:
+        return client.resolve("/v1/targets", text)
+
+
+def scope_query(scope: Json) -> dict[str, list[str]]:
+    """Convert the scope that `with_scope` passes to query parameters."""
+    return {kind.removesuffix("s"): get_field(scope, kind, list[str]) for kind in scope}
+
+
 def new_run(definition: str, options: list[str] | None) -> Json:
     """Convert a scan definition and its `step.option=value` options into API fields for starting a run."""
     return {"definition": read_definition(definition), "config": parse_options(options or [])}
 
 
-def selection(
-    client: ApiClient, targets: list[str] | None, groups: list[str] | None, tags: list[str] | None
-) -> Json:
-    """Convert the --target, --group and --tag options to the request fields that select targets.
+def selection(client: ApiClient, targets: list[str] | None, tags: list[str] | None) -> Json:
+    """Convert the --target and --tag options to the request fields that select targets.
 
     Raises:
         CommandError: The selection is empty, or a target does not exist.
     """
-    if not (targets or groups or tags):
-        raise CommandError("Select the targets with --target, --group or --tag.", ExitCode.USAGE)
+    if not (targets or tags):
+        raise CommandError("Select the targets with --target or --tag.", ExitCode.USAGE)
     found = [client.resolve_target(each) for each in targets or []]
-    return {"targets": found, "groups": groups or [], "tags": tags or []}
+    return {"targets": found, "tags": tags or []}
 
 
 def parse_options(options: list[str]) -> dict[str, dict[str, object]]:

@@ -151,12 +151,21 @@ def _pick(row: Mapping[str, object], column: Column) -> object:
         if not isinstance(value, Mapping):
             return None
         value = value.get(part)
+    if isinstance(value, Mapping) and part == "scope":
+        return format_scope(value)
     if isinstance(value, list):
         return ", ".join(str(each) for each in value)
     if isinstance(value, str):
         lines = _LINE_BREAK.split(value)
         return lines[0] if column.first_line_only else " ".join(lines)
     return value
+
+
+def format_scope(scope: object) -> str:
+    """Put the `scope` of an API response into words."""
+    from runlane_sdk.scope import Scope  # Importing pydantic is slow.
+
+    return str(Scope.model_validate(scope))
 
 
 def write_new_file(path: Path, body: bytes) -> None:

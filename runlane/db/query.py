@@ -13,7 +13,7 @@ from datetime import datetime
 from enum import Enum
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Final, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeAlias, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import orjson
 from sqlalchemy import (
@@ -174,8 +174,8 @@ def columns(table: FromClause, row_type: type, /, **computed: ColumnElement[Any]
 def to_row(record: Record, row_type: type[RowT]) -> RowT:
     """Convert a database row to a dataclass, matching columns to fields by name.
 
-    Extra columns are ignored. If a field's type is an enum, tuple or frozenset, the value is converted to
-    that type. This includes optional fields.
+    Extra columns are ignored. If a field's type is an enum, tuple, frozenset or pydantic model, the value is
+    converted to that type. This includes optional fields.
     """
     values = {}
     dataclass: type = row_type
@@ -199,7 +199,8 @@ def _converter(hint: object) -> Callable[[Any], object] | None:
         return inner
     if origin in (tuple, frozenset, list):
         return lambda values: origin(values if inner is None else map(inner, values))
-    return hint if isinstance(hint, type) and issubclass(hint, Enum) else None
+    is_enum = isinstance(hint, type) and issubclass(hint, Enum)
+    return cast("type", hint) if is_enum else getattr(hint, "model_validate", None)
 
 
 def any_of(column: ColumnElement[Any], values: Iterable[object]) -> Condition:

@@ -22,6 +22,7 @@ __all__ = [
     "NotConfigured",
     "Payload",
     "PermanentError",
+    "Scope",
     "Statement",
     "Task",
     "TransientError",
@@ -51,12 +52,13 @@ if TYPE_CHECKING:
     from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, current_context, handler
     from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+    from runlane_sdk.scope import Scope
     from runlane_sdk.tasks import Task, task
 else:
 
     def __getattr__(name):
         if name in __all__:
-            for module in ("errors", "kinds", "effects", "handlers", "hooks", "client", "tasks"):
+            for module in ("errors", "kinds", "effects", "handlers", "hooks", "scope", "client", "tasks"):
                 if value := getattr(import_module(f"{__name__}.{module}"), name, None):
                     return value
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -51,7 +51,6 @@ class RandomOperator:
         self._rng = random.Random(seed)
         self._toolsets = ["probe"] if containers is None else ["probe", "container"]
         self._count = 0
-        self._group = ""
         self._schedule = ""
         self._lab_target = ""
 
@@ -65,9 +64,6 @@ class RandomOperator:
                 )
         await self._set_secret()
         target = await operator.create("/v1/targets", {"value": "fired.test"})
-        self._group = str(
-            (await operator.create("/v1/target-groups", {"name": "chaos", "tags": [NOOP]}))["id"]
-        )
         run = {"name": "fired", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 50}}}}
         schedule: Json = {"name": "chaos", "definition": run, "targets": [target["id"]], "cron": "0 0 1 1 *"}
         self._schedule = str((await operator.create("/v1/schedules", schedule))["id"])
@@ -96,7 +92,7 @@ class RandomOperator:
             self._rate: 2,
             self._exclude: 1,
             self._set_secret: 2,
-            self._regroup: 1,
+            self._retag: 1,
             self._rotate: 2,
             self._fire: 2,
             self._cancel_run: 1,
@@ -144,7 +140,7 @@ class RandomOperator:
     async def _add_blackout(self) -> None:
         """Create a temporary blackout window."""
         now = datetime.now(UTC)
-        scope = self._rng.choice([{}, {"tag": NOOP}, {"group": "chaos"}, {"target_id": self._lab_target}])
+        scope = self._rng.choice([{}, {"tag": NOOP}, {"target_id": self._lab_target}])
         window = {
             **scope,
             "starts_at": (now - timedelta(minutes=1)).isoformat(),
@@ -167,14 +163,10 @@ class RandomOperator:
     async def _set_secret(self) -> None:
         await self._act(Request(f"/v1/secrets/{SECRET}", {"value": f"value-{self._unique_number}"}, "PUT"))
 
-    async def _regroup(self) -> None:
-        members = {"values": self._rng.sample(target_names(ACTED), 5)}
-        endpoint = self._rng.choice(["members", "members/remove"])
-        await self._act(
-            Request(
-                f"/v1/target-groups/{self._group}/{endpoint}", members, change_signal=ChangeSignal.CHANGED
-            )
-        )
+    async def _retag(self) -> None:
+        scope = {"targets": self._rng.sample(target_names(ACTED), 5)}
+        body = {"scope": scope, self._rng.choice(["add", "remove"]): ["chaos"]}
+        await self._act(Request("/v1/targets/tags", body, change_signal=ChangeSignal.CHANGED))
 
     async def _rotate(self) -> None:
         if (worker_id := await self._pick(_WORKER)) is not None:

@@ -267,7 +267,7 @@ async def _buffered_firing(harness: RunHarness) -> ScenarioResult:
         harness.workspace_id,
     )
     run = {"definition": definition, "targets": [str(target_id)], "config": {}, "priority": "normal"}
-    run |= {"groups": [], "tags": []}
+    run |= {"tags": []}
     schedule_id = await harness.value(
         "INSERT INTO schedules (workspace_id, name, run, spec) VALUES ($1, 'recorded', $2, $3) RETURNING id",
         harness.workspace_id, run, spec,

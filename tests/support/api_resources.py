@@ -35,7 +35,6 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "slug": ("POST", "/v1/connectors", {"manifest": MANIFEST}),
     "definition_id": ("PUT", "/v1/definitions", {"definition": DEFINITION}),
     "exclusion_id": ("POST", "/v1/exclusions", {"kind": "domain", "value": "off.test"}),
-    "group_id": ("POST", "/v1/target-groups", {"name": "tenants"}),
     "integration_id": (
         "POST",
         "/v1/integrations",
@@ -65,9 +64,6 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/integrations/{integration_id}": {"name": "mine"},
     "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},
     "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
-    "/v1/target-groups/{group_id}": {"name": "mine"},
-    "/v1/target-groups/{group_id}/members": {"values": ["x.test"]},
-    "/v1/target-groups/{group_id}/members/remove": {"values": ["x.test"]},
     "/v1/jobs/{job_id}/priority": {"priority": "high"},
     "/v1/members/{member_id}/group": {"group": "viewers"},
     "/v1/networks/{network_id}": {"name": "mine"},

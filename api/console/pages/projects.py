@@ -18,7 +18,6 @@ from api.inventory.schemas import InventoryQuery
 from api.projects import routes as rest
 from api.projects.schemas import NewProject, ProjectDetail, ProjectName, ProjectPatch
 from api.schemas import ReasonRequest
-from api.targets.routes import get_target_group
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.workspaces.api_keys import Scope
 
@@ -27,7 +26,6 @@ _RULES: Final = {
     RuleKind.DOMAIN: ("Domains", "With their subdomains."),
     RuleKind.CIDR: ("Address ranges", "Such as 192.0.2.0/24."),
     RuleKind.TAG: ("Target tags", ""),
-    RuleKind.GROUP: ("Target groups", ""),
     RuleKind.PORT: ("Open ports", ""),
     RuleKind.TECHNOLOGY: ("Technologies", "Such as WordPress."),
     RuleKind.SEVERITY: ("Findings of at least", "A severity, such as high."),
@@ -43,7 +41,6 @@ class ProjectForm(Versioned):
     domain: _Values
     cidr: _Values
     tag: _Values
-    group: _Values
     port: _Values
     technology: _Values
     severity: _Values
@@ -56,10 +53,8 @@ class ProjectForm(Versioned):
         return {"name": self.name, "rules": [{"kind": rule.kind, "value": rule.value} for rule in rules]}
 
 
-async def _load_rules(context: Context, project: ProjectDetail) -> dict[RuleKind, list[str]]:
-    values = {kind: [rule.value for rule in project.rules if rule.kind is kind] for kind in _RULES}
-    groups = [await get_target_group(context.access, UUID(key), Response()) for key in values[RuleKind.GROUP]]
-    return values | {RuleKind.GROUP: [str(each.id) if "," in each.name else each.name for each in groups]}
+def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
+    return {kind: [rule.value for rule in project.rules if rule.kind is kind] for kind in _RULES}
 
 
 @page("/projects", Scope.TARGETS_READ, "Projects")
@@ -80,7 +75,7 @@ async def list_projects(context: Context) -> View:
 @page("/projects/{project_id:uuid}", Scope.TARGETS_READ)
 async def show_project(context: Context, project_id: UUID) -> View:
     project, hosts = await rest.get_project(context.access, project_id, Response()), None
-    rules = {_RULES[kind][0]: values for kind, values in (await _load_rules(context, project)).items()}
+    rules = {_RULES[kind][0]: values for kind, values in _get_rules(project).items()}
     if context.can(Scope.INVENTORY_READ):
         found = await list_assets(
             context.access, validate(InventoryQuery, {"project": str(project_id), "limit": 20})
@@ -120,10 +115,7 @@ async def edit_project(context: Context, project_id: UUID) -> Form:
         await rest.update_project(context.access, project_id, changes, Response(), body.etag)
 
     fields = [Field("version", kind="hidden", default=project.version), Field("name", default=project.name)]
-    fields += [
-        Field(kind, *_RULES[kind], default=values)
-        for kind, values in (await _load_rules(context, project)).items()
-    ]
+    fields += [Field(kind, *_RULES[kind], default=values) for kind, values in _get_rules(project).items()]
     return Form(_TEXT, submit, "Project saved.", model=ProjectForm, fields=fields, button="Save")
 
 

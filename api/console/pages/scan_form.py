@@ -73,7 +73,6 @@ async def load_scan_fields(context: Context) -> list[Field]:
     return [
         Field("hosts", "Targets", "Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
         Field("tags", "Target tags", ""),
-        Field("groups", "Target groups", ""),
         Field(
             "definition",
             "Scan type",
@@ -98,7 +97,7 @@ async def resolve_scan(
     This also creates a scan target for each entered host that does not have one yet. `known` has the
     values of the targets that the form showed, by id. These keep their networks.
     """
-    if not (body.hosts or body.tags or body.groups):
+    if not (body.hosts or body.tags):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
     access, known = context.access, known or {}
     ids = {target_id for target_id, value in known.items() if value in body.hosts}
@@ -136,7 +135,7 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
 @action("/runs/new", Scope.RUNS_WRITE, "Start scan", "primary")
 async def start_scan(context: Context) -> Form:
     async def submit(body: ScanForm) -> object:
-        first, *others = (*body.hosts, *body.tags, *body.groups) or ("",)
+        first, *others = (*body.hosts, *body.tags) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
         run = validate(NewRun, await resolve_scan(context, body) | {"name": name})
         started = await start_run(

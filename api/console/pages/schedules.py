@@ -20,7 +20,6 @@ from api.dependencies import PageQuery
 from api.schedules import routes as rest
 from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, ScheduleUpdate, ZoneName
 from api.schemas import ReasonRequest
-from api.targets.routes import get_target_group
 from runlane.core.schedule_spec import Overlap
 from runlane.inventory.targets.service import get_target_values
 from runlane.workspaces.api_keys import Scope
@@ -72,13 +71,6 @@ def _timing(schedule: Schedule) -> object:
     return f"Every {duration(spec.every_s)}" if spec.every_s else Mono(f"{spec.cron} ({spec.time_zone})")
 
 
-async def _name_groups(context: Context, schedule: Schedule) -> list[str]:
-    if schedule.deleted_at:  # Its groups may have been deleted too.
-        return []
-    groups = [await get_target_group(context.access, key, Response()) for key in schedule.run.groups]
-    return [str(group.id) if "," in group.name else group.name for group in groups]
-
-
 @page("/schedules", Scope.RUNS_READ, "Schedules")
 async def list_schedules(context: Context) -> View:
     found = await rest.list_schedules(context.access, context.query(PageQuery))
@@ -103,7 +95,6 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Scan type": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
         "Targets": await link_targets(context, run.targets),
         "Tags": run.tags,
-        "Groups": await _name_groups(context, schedule),
         "If the last run is unfinished": humanize(schedule.spec.overlap),
         "Ends": schedule.spec.ends_at,
         "Created by": schedule.created_by,
@@ -165,7 +156,6 @@ async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
         "repeat": repeat,
         "at": at,
         "hosts": list(known.values()),
-        "groups": await _name_groups(context, schedule),
         "definition": run.definition if isinstance(run.definition, str) else _UNCHANGED,
     }
     fields = [Field("version", kind="hidden", default=schedule.version)]

@@ -22,7 +22,6 @@ from api.networks import routes as networks
 from api.networks.schemas import NetworkPatch, NewNetwork
 from api.schedules.schemas import ZoneName
 from api.schemas import NetworkRef, ReasonRequest, RequestModel
-from api.targets.routes import get_target_group
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets.service import get_target_values
@@ -108,8 +107,6 @@ async def _load_policies(context: Context) -> list[Table]:
     target_ids = {row.target_id for row in policies if row.target_id}
     targets = await get_target_values(access.conn, access.workspace_id, target_ids)
     names = await load_networks(context)
-    group_ids = {row.group_id for row in windows if row.group_id}
-    groups = {key: (await get_target_group(access, key, Response())).name for key in group_ids}
 
     def describe_reach(row: Exclusion | Blackout) -> str:
         if row.target_id:
@@ -118,13 +115,7 @@ async def _load_policies(context: Context) -> list[Table]:
             return f"Network {names.get(str(row.network_id), row.network_id)}"
         if isinstance(row, Exclusion):
             return "All targets" if row.workspace_id else "All workspaces"
-        return (
-            f"Group {groups[row.group_id]}"
-            if row.group_id
-            else f"Tag {row.tag}"
-            if row.tag
-            else "All targets"
-        )
+        return f"Tag {row.tag}" if row.tag else "All targets"
 
     common = [
         Column("Applies to", describe_reach, "s"),
@@ -272,7 +263,6 @@ async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
 async def _load_blackout_fields(context: Context) -> list[Field]:
     return [
         Field("tag", "Only targets with the tag", ""),
-        Field("group", "Only the target group", ""),
         await load_network_field(context, "Cover only this network."),
         Field("policy", "Running jobs"),
         REASON,

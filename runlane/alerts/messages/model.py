@@ -126,7 +126,6 @@ _PAGES: Final = {
     "dead-letter": "/dead-letters/{}",
     "definition": "/definitions/{}",
     "exclusion": "/scope",
-    "group": "/groups/{}",
     "integration": "/integrations/{}",
     "job": "/jobs/{}",
     "member": "/members",

@@ -34,15 +34,11 @@ MAX_DIGEST_IDS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class EventFacts:
-    """The properties of an event that are compared with notification rules.
-
-    `groups` has the ids of the target groups that contain the event's scan target.
-    """
+    """The properties of an event that are compared with notification rules."""
 
     type: str
     severity: Severity
     target_id: UUID | None = None
-    groups: frozenset[UUID] = frozenset()
     asset_targets: frozenset[UUID] = frozenset()
     """All targets that contain the event's asset."""
 
@@ -55,7 +51,6 @@ class RoutingRule:
     types: tuple[str, ...] = ()
     min_severity: Severity = DEFAULT_MIN_SEVERITY
     target_id: UUID | None = None
-    group_id: UUID | None = None
     recipients: tuple[str, ...] = ()
     enabled: bool = True
 
@@ -64,7 +59,6 @@ class RoutingRule:
             facts.severity in severities_from(self.min_severity)
             and (not self.types or any(matches_pattern(facts.type, pattern) for pattern in self.types))
             and self.target_id in {None, facts.target_id, *facts.asset_targets}
-            and (self.group_id is None or self.group_id in facts.groups)
         )
 
 
@@ -105,7 +99,7 @@ class Audience:
     @property
     def needs_targets(self) -> bool:
         """Whether any notification rule or mute depends on which scan target an event is about."""
-        has_target_rule = any(rule.target_id or rule.group_id for rule in self.rules)
+        has_target_rule = any(rule.target_id for rule in self.rules)
         return has_target_rule or any(mute.target_id for mute in self.mutes)
 
 

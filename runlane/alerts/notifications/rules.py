@@ -29,7 +29,6 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, not_found, require_found
 from runlane.db.tables import members, notification_mutes, notification_rules
-from runlane.inventory.targets.selection import pin_groups
 from runlane.inventory.targets.service import get_target
 from runlane.workspaces.api_keys import RECIPIENT_SCOPES
 
@@ -39,14 +38,13 @@ MUTE_QUOTA: Final = Quota("notification_mute", notification_mutes, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewRule:
-    """A notification rule to create or replace. `group` is the name or id of a target group."""
+    """A notification rule to create or replace."""
 
     workspace_id: UUID
     name: str
     types: Sequence[str]
     min_severity: Severity
     target_id: UUID | None = None
-    group: str | None = None
     recipients: Sequence[str] = ()
     enabled: bool = True
 
@@ -169,10 +167,9 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
     """Create a notification rule, or replace the rule with the same name.
 
     Raises:
-        Invalid: The name looks like an id (`name.ambiguous`), an event type or recipient is unknown
-            (`notification.type`, `notification.recipient`), or both a target and a group are set
-            (`notification.scope`).
-        NotFound: `target.not_found`, `group.not_found`.
+        Invalid: The name looks like an id (`name.ambiguous`), or an event type or recipient is unknown
+            (`notification.type`, `notification.recipient`).
+        NotFound: `target.not_found`.
         Conflict: `notification_rule.too_many`.
     """
     workspace_id = rule.workspace_id
@@ -180,11 +177,7 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
     for pattern in rule.types:
         _check_pattern(pattern)
     if rule.target_id is not None:
-        if rule.group is not None:
-            detail = "Set either `target_id` or `group`, not both."
-            raise Invalid(detail, code="notification.scope", fields={"target_id": detail})
         await get_target(conn, workspace_id, rule.target_id)
-    groups = await pin_groups(conn, workspace_id, [rule.group] if rule.group is not None else [])
     eligible = {row["name"] for row in await conn.fetch(_RECIPIENTS, [workspace_id], RECIPIENT_SCOPES)}
     if unknown := sorted(set(rule.recipients) - eligible):
         detail = (
@@ -196,7 +189,6 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
         "event_types": sorted(set(rule.types)),
         "min_severity": rule.min_severity,
         "target_id": rule.target_id,
-        "group_id": groups[0] if groups else None,
         "recipients": sorted(set(rule.recipients)),
         "enabled": rule.enabled,
     }

@@ -49,7 +49,6 @@ from runlane.db.containment import containing_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
-from runlane.inventory.targets.selection import in_group_sql
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 
 MAX_UNREAD_COUNT: Final = 10_000
@@ -132,13 +131,6 @@ SELECT u.ordinal, coalesce(a.target_id, j.target_id), ARRAY(SELECT t.id FROM {co
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) WITH ORDINALITY AS u (workspace_id, asset_id, job_id, ordinal)
 LEFT JOIN assets a ON a.id = u.asset_id AND a.workspace_id = u.workspace_id
 LEFT JOIN jobs j ON j.id = u.job_id AND j.workspace_id = u.workspace_id
-"""
-
-_TARGET_GROUPS: Final = f"""
-SELECT t.id AS target_id, w.id AS group_id
-FROM targets t
-JOIN target_groups w ON w.workspace_id = t.workspace_id AND w.id = ANY($2::uuid[])
-WHERE t.id = ANY($1::uuid[]) AND {in_group_sql("t", "w.id")}
 """
 
 # Per group, the number of recent notifications and the open digest.
@@ -305,7 +297,7 @@ async def _load_facts(
 ) -> list[_RoutedEvent]:
     """Pair each event with the properties that notification rules test, such as its target.
 
-    Targets and their groups are queried only if a rule or mute needs them.
+    Targets are queried only if a rule or mute needs them.
     """
     envelopes = [event.envelope for event in events]
     targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
@@ -320,19 +312,12 @@ async def _load_facts(
         )
         targets = {unresolved[ordinal - 1].id: found for ordinal, found, _ in rows if found} | targets
         containing |= {unresolved[ordinal - 1].id: frozenset(ids) for ordinal, _, ids in rows}
-    group_ids = {rule.group_id for audience in audiences.values() for rule in audience.rules if rule.group_id}
-    groups: dict[UUID | None, set[UUID]] = defaultdict(set)
-    if group_ids and targets:
-        target_ids = set(targets.values()).union(*containing.values())
-        for row in await conn.fetch(_TARGET_GROUPS, sorted(target_ids), sorted(group_ids)):
-            groups[row["target_id"]].add(row["group_id"])
     items = []
     for event in events:
         target = targets.get(event.envelope.id)
         severity = get_severity(event.envelope.type, event.envelope.data)
         others = containing[event.envelope.id]
-        its_groups = frozenset(group for each in (target, *others) for group in groups[each])
-        facts = EventFacts(event.envelope.type, severity, target, its_groups, others)
+        facts = EventFacts(event.envelope.type, severity, target, others)
         items.append(_RoutedEvent(event, facts))
     return items
 

@@ -47,7 +47,7 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
         {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
         | {"work_item"}
     ),
-    Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
+    Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project"}),
 }
 """The event domains (first segment of the type) that each lane reads, or None for all of them.
 Source: event bridge specification, "Lanes".
@@ -139,7 +139,7 @@ CAUSE_BULK: Final = "bulk"
 """The `cause` attribute of events from a bulk update."""
 
 
-_TARGET_FILTERS: Final = ("tags", "groups")
+_TARGET_FILTERS: Final = ("tags",)
 _ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
 _RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
 

@@ -11,7 +11,7 @@ from runlane.cli.output import Column, print_all, print_result
 app = typer.Typer(no_args_is_help=True, help="Manage time windows in which scans must not start.")
 
 COLUMNS = (
-    Column("ID", "id"), Column("TARGET", "target_id"), Column("GROUP", "group_id"), Column("TAG", "tag"),
+    Column("ID", "id"), Column("TARGET", "target_id"), Column("TAG", "tag"),
     Column("NETWORK", "network_id"),
     Column("POLICY", "policy"), Column("FROM", "starts_at"), Column("TO", "ends_at"),
     Column("DAYS", "weekdays"), Column("BEGINS", "begins"), Column("ENDS", "ends"),
@@ -19,7 +19,6 @@ COLUMNS = (
 )  # fmt: skip
 
 Target = Annotated[str | None, typer.Option("--target", help="Apply only to this target (value or ID).")]
-Group = Annotated[str | None, typer.Option("--group", help="Apply only to this target group (name or ID).")]
 Tag = Annotated[str | None, typer.Option("--tag", help="Apply only to targets with this tag.")]
 Cancel = Annotated[bool, typer.Option("--cancel", help="Stop running jobs and retry them after the window.")]
 
@@ -35,7 +34,6 @@ def once(
     starts_at: Annotated[str, typer.Argument(help="Start time, such as 2026-12-24T18:00:00Z.")],
     ends_at: Annotated[str, typer.Argument(help="End time (ISO 8601).")],
     target: Target = None,
-    group: Group = None,
     tag: Tag = None,
     in_network: InNetwork = None,
     cancel: Cancel = False,
@@ -44,7 +42,7 @@ def once(
 ) -> None:
     """Create a one-time blackout window."""
     when: Json = {"starts_at": starts_at, "ends_at": ends_at, "reason": reason}
-    _create(when | _scope(target, group, tag, in_network), cancel, as_json)
+    _create(when | _scope(target, tag, in_network), cancel, as_json)
 
 
 @app.command("weekly")
@@ -59,7 +57,6 @@ def weekly(
     ],
     zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
     target: Target = None,
-    group: Group = None,
     tag: Tag = None,
     in_network: InNetwork = None,
     cancel: Cancel = False,
@@ -68,7 +65,7 @@ def weekly(
 ) -> None:
     """Create a weekly blackout window."""
     window: Json = {"weekdays": days.split(","), "begins": begins, "ends": ends, "time_zone": zone}
-    _create({"weekly": window, "reason": reason} | _scope(target, group, tag, in_network), cancel, as_json)
+    _create({"weekly": window, "reason": reason} | _scope(target, tag, in_network), cancel, as_json)
 
 
 @app.command("delete")
@@ -81,8 +78,8 @@ def delete(
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)
 
 
-def _scope(target: str | None, group: str | None, tag: str | None, in_network: str | None) -> Json:
-    return {"target_id": target, "group": group, "tag": tag, "network": in_network}
+def _scope(target: str | None, tag: str | None, in_network: str | None) -> Json:
+    return {"target_id": target, "tag": tag, "network": in_network}
 
 
 def _create(body: Json, cancel: bool, as_json: bool) -> None:

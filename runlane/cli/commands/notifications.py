@@ -22,7 +22,7 @@ COLUMNS = (
 )  # fmt: skip
 RULE_COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("TYPES", "types"), Column("SEVERITY", "severity"),
-    Column("TARGET", "target_id"), Column("GROUP", "group_id"), Column("RECIPIENTS", "recipients"),
+    Column("TARGET", "target_id"), Column("RECIPIENTS", "recipients"),
     Column("ENABLED", "enabled"), Column("BY", "created_by"),
 )  # fmt: skip
 MUTE_COLUMNS = (
@@ -114,7 +114,6 @@ def set_rule(
     types: Types = None,
     severity: Annotated[str, typer.Option("--severity", help="Minimum severity.")] = "medium",
     target: Target = None,
-    group: Annotated[str | None, typer.Option("--group", help="Target group name or ID.")] = None,
     to: Annotated[
         list[str] | None,
         typer.Option("--to", help="Recipient's API key name. Repeatable; defaults to everyone."),
@@ -125,7 +124,7 @@ def set_rule(
 ) -> None:
     """Create or replace a notification rule."""
     body: Json = {
-        "name": name, "types": types or [], "severity": severity, "group": group, "recipients": to or [],
+        "name": name, "types": types or [], "severity": severity, "recipients": to or [],
         "enabled": not disabled, "reason": reason,
     }  # fmt: skip
     with open_client() as client:

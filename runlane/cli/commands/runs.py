@@ -10,7 +10,6 @@ from runlane.cli.errors import ExitCode
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
     Definition,
-    Groups,
     JsonFlag,
     Limit,
     Options,
@@ -82,7 +81,6 @@ def start(
         list[str] | None, typer.Argument(metavar="[TARGET]...", help="Same as --target.")
     ] = None,
     target: Targets = None,
-    group: Groups = None,
     tag: Tags = None,
     definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
@@ -96,7 +94,7 @@ def start(
     """Start a scan of the selected targets, groups and tags."""
     target = [*(values or ()), *(target or ())]
     with open_client() as client:
-        body = new_run(definition, options) | selection(client, target, group, tag)
+        body = new_run(definition, options) | selection(client, target, tag)
         body["priority"] = priority
         if name:
             body["name"] = name
@@ -261,7 +259,6 @@ def rerun(
 @app.command("plan")
 def plan(
     target: Targets = None,
-    group: Groups = None,
     tag: Tags = None,
     definition: Definition = DEFAULT_DEFINITION,
     options: Options = None,
@@ -272,7 +269,7 @@ def plan(
 ) -> None:
     """Preview a run's jobs and worker capacity without starting it."""
     with open_client() as client:
-        body = new_run(definition, options) | selection(client, target, group, tag)
+        body = new_run(definition, options) | selection(client, target, tag)
         found = client.post(f"{PATH}?plan=true", body)
     if as_json:
         print_json(found)

@@ -8,7 +8,6 @@ from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
     Definition,
-    Groups,
     JsonFlag,
     Limit,
     Options,
@@ -51,7 +50,6 @@ ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
 def create(
     name: Annotated[str, typer.Argument(help="Schedule name, unique in the workspace.")],
     target: Targets = None,
-    group: Groups = None,
     tag: Tags = None,
     definition: Definition = DEFAULT_DEFINITION,
     cron: Annotated[
@@ -76,7 +74,7 @@ def create(
     body: Json = {"name": name, "time_zone": time_zone, "overlap": overlap, "priority": priority}
     body |= {key: value for key, value in changes.items() if value is not None}
     with open_client() as client:
-        body |= new_run(definition, options) | selection(client, target, group, tag)
+        body |= new_run(definition, options) | selection(client, target, tag)
         created = client.post(PATH, body, idempotent=True)
     _print(created, as_json)
 
@@ -86,7 +84,6 @@ def update(
     schedule: ScheduleId,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     target: Targets = None,
-    group: Groups = None,
     tag: Tags = None,
     definition: Annotated[
         str | None, typer.Option("--definition", "-d", help="Definition name or @file.")
@@ -117,8 +114,8 @@ def update(
     if options:
         body["config"] = parse_options(options)
     with open_client() as client:
-        if target or group or tag:
-            body |= selection(client, target, group, tag)
+        if target or tag:
+            body |= selection(client, target, tag)
         result = client.patch(f"{PATH}/{client.resolve_name(PATH, schedule)}", body)
     _print(result, as_json)
 

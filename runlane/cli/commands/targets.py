@@ -7,7 +7,7 @@ import typer
 
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Groups, JsonFlag, Limit, Reason, Sort, Targets, selection
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, Targets, selection
 from runlane.cli.output import (
     Column,
     Listing,
@@ -20,7 +20,7 @@ from runlane.cli.output import (
 )
 
 app = typer.Typer(
-    no_args_is_help=True, help="Manage the domains and addresses to scan, their groups and networks."
+    no_args_is_help=True, help="Manage the domains and addresses to scan, their tags and networks."
 )
 
 COLUMNS = (
@@ -83,7 +83,6 @@ def import_file(
 def tag(
     tags: Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")],
     target: Targets = None,
-    group: Groups = None,
     of_tag: Annotated[
         list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")
     ] = None,
@@ -95,7 +94,7 @@ def tag(
         "remove": [each[1:] for each in tags if each.startswith("^")],
     }
     with open_client() as client:
-        result = client.post("/v1/targets/tags", body | selection(client, target, group, of_tag))
+        result = client.post("/v1/targets/tags", body | selection(client, target, of_tag))
     print_result(result, f"Targets updated: {result['changed']}.", as_json=as_json)
 
 

@@ -99,8 +99,6 @@ from runlane.db.tables.scope import (
     project_assets,
     project_scopes,
     projects,
-    target_group_members,
-    target_groups,
     targets,
 )
 from runlane.db.tables.statistics import daily_statistics, pending_summary_runs, target_summaries
@@ -148,7 +146,7 @@ __all__ = [
     "run_observations", "run_shards", "run_steps",
     "run_targets", "schedule_firings", "schedules", "screenshots", "second_factors", "secrets",
     "service_coverage", "sessions", "sign_in_links",
-    "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
+    "target_summaries", "targets", "technologies", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",
     "work_kinds", "work_starts", "worker_losses",

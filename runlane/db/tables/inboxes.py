@@ -26,7 +26,6 @@ notification_rules = table(
     required("event_types", ARRAY(sa.Text), default="'{}'"),  # Types or prefixes; empty matches all.
     required("min_severity", sa.Text),
     nullable("target_id", sa.Uuid),
-    nullable("group_id", sa.Uuid),
     required("recipients", ARRAY(sa.Text), default="'{}'"),  # API key names; empty means all readers.
     required("enabled", sa.Boolean, default="true"),
     nullable("created_by", sa.Text),
@@ -34,7 +33,6 @@ notification_rules = table(
     required("updated_at", Timestamp, default=NOW),
     unique("workspace_id", "name"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
-    tenant_fk("group_id", "target_groups"),
 )
 
 # A temporary mute of a rule, event type or target.

@@ -107,7 +107,6 @@ blackout_windows = table(
     uuid_pk(),
     workspace_id(),
     nullable("target_id", sa.Uuid),
-    nullable("group_id", sa.Uuid),
     nullable("tag", sa.Text),
     nullable("network_id", sa.Uuid),
     required("policy", sa.Text, default="'finish'"),  # Whether running jobs finish or are requeued.
@@ -121,6 +120,5 @@ blackout_windows = table(
     nullable("created_by", sa.Text),
     created_at(),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
-    tenant_fk("group_id", "target_groups"),
     tenant_fk("network_id", "internal_networks"),
 )

@@ -1,4 +1,4 @@
-"""Tables for scan targets, their groups, networks and projects."""
+"""Tables for scan targets, networks and projects."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, CIDR
@@ -57,31 +57,6 @@ targets = table(
     ),
     index("targets_deleted", "workspace_id, id", where="deleted_at IS NOT NULL"),
     index("targets_network", "network_id", where="network_id IS NOT NULL"),
-)
-
-# A named set of targets: explicit members plus those matching its tags.
-target_groups = table(
-    "target_groups",
-    uuid_pk(),
-    workspace_id(),
-    required("name", sa.Text),
-    required("tags", ARRAY(sa.Text), default="'{}'"),  # Also include targets that have all these tags.
-    required("version", sa.Integer, default="1"),
-    nullable("created_by", sa.Text),
-    created_at(),
-    unique("workspace_id", "id"),
-    unique("workspace_id", "name"),
-)
-
-# An explicit member of a target group.
-target_group_members = table(
-    "target_group_members",
-    required("workspace_id", sa.Uuid),
-    required("group_id", sa.Uuid),
-    required("target_id", sa.Uuid),
-    sa.PrimaryKeyConstraint("group_id", "target_id"),
-    tenant_fk("group_id", "target_groups", ondelete="CASCADE"),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
 )
 
 # A named set of assets selected by rules.

@@ -124,12 +124,6 @@ WITH looked AS MATERIALIZED (
   SELECT r.project_id, l.id
   FROM looked l CROSS JOIN unnest(l.addresses) address
   JOIN rules r ON CASE r.kind WHEN 'cidr' THEN address <<= r.value::inet ELSE false END
-  UNION
-  SELECT r.project_id, l.id
-  FROM rules r
-  JOIN target_groups g ON g.workspace_id = $1 AND g.id::text = CASE r.kind WHEN 'group' THEN r.value END
-  JOIN looked l ON g.tags <> '{{}}' AND l.tags @> g.tags OR EXISTS (
-    SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = l.target_id)
 ), members AS (
   SELECT project_id, asset_id FROM project_assets
   WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])

@@ -32,8 +32,6 @@ class RuleKind(StrEnum):
     """One of the asset's addresses is in this network."""
     TARGET = "target"
     """The asset belongs to this target."""
-    GROUP = "group"
-    """The asset's target is in this group."""
     TAG = "tag"
     """The asset's target has this tag."""
     PORT = "port"
@@ -46,10 +44,7 @@ class RuleKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class MembershipRule:
-    """A rule that selects assets for a project.
-
-    If it selects by target group, `value` is the group's name or id.
-    """
+    """A rule that selects assets for a project."""
 
     kind: RuleKind
     value: str
@@ -58,7 +53,6 @@ class MembershipRule:
 _HINTS: Final = {
     RuleKind.CIDR: "Use a CIDR without host bits, such as 192.0.2.0/24.",
     RuleKind.TARGET: "Use the target's id.",
-    RuleKind.GROUP: "Use the group's name or id.",
     RuleKind.PORT: f"Use a number from 1 to {_MAX_PORT}.",
     RuleKind.TECHNOLOGY: f"Use 1 to {_MAX_TECHNOLOGY} characters.",
     RuleKind.SEVERITY: f"Use one of: {', '.join(RecordSeverity)}.",
@@ -96,8 +90,6 @@ def _normalize(kind: RuleKind, text: str) -> str:
             return next(check_tags([text]))
         case RuleKind.SEVERITY:
             return RecordSeverity(text).value
-        case RuleKind.GROUP if text:
-            return text
         case RuleKind.PORT if re.fullmatch(r"[0-9]{1,5}", text) and 1 <= int(text) <= _MAX_PORT:
             return str(int(text))
         case RuleKind.TECHNOLOGY if 1 <= len(name := text.strip().lower()) <= _MAX_TECHNOLOGY:

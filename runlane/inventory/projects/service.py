@@ -21,7 +21,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
 from runlane.bridge.events.payloads.automation import ProjectPayload
 from runlane.core import names
-from runlane.core.errors import Invalid, NotFound
+from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -30,7 +30,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import assets, pending_triggers, project_assets, project_scopes, projects
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
-from runlane.inventory.targets.selection import find_missing_targets, pin_groups
+from runlane.inventory.targets.selection import find_missing_targets
 
 QUOTA: Final = Quota("project", projects, 50)
 
@@ -165,22 +165,13 @@ async def list_project_assets(
 async def _resolve_rules(
     conn: Connection, workspace_id: UUID, rules: Sequence[MembershipRule]
 ) -> list[MembershipRule]:
-    """Validate, normalize and deduplicate rules.
-
-    Target group names are replaced by ids, and those groups are locked against deletion.
-    """
+    """Validate, normalize and deduplicate rules."""
     parsed, errors = parse_rules(rules)
     targets = [UUID(rule.value) for rule in parsed.values() if rule.kind is RuleKind.TARGET]
     missing = await find_missing_targets(conn, workspace_id, targets)
     for path, rule in parsed.items():
         if rule.kind is RuleKind.TARGET and UUID(rule.value) in missing:
             errors[path] = f"Target '{rule.value}' not found."
-        elif rule.kind is RuleKind.GROUP:
-            try:
-                (group_id,) = await pin_groups(conn, workspace_id, [rule.value])
-                parsed[path] = MembershipRule(rule.kind, str(group_id))
-            except NotFound:
-                errors[path] = f"Group '{rule.value}' not found."
     if errors:
         raise Invalid(
             "The project has invalid membership rules. Correct the listed fields.",

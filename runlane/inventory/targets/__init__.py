@@ -1,1 +1,1 @@
-"""Scan targets, target groups and internal networks."""
+"""Scan targets and internal networks."""

@@ -1,19 +1,16 @@
 """Matching of the hosts in an imported scan file to the targets that contain them."""
 
-from collections.abc import Collection, Iterator
-from ipaddress import ip_network
+from collections.abc import Collection
 from itertools import islice
 from typing import Final
 from uuid import UUID
 
-from runlane.core.addresses import parse_address
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import targets
 from runlane.inventory.targets.service import TargetRow, select_targets
-from runlane.scanning.tools.targets import MAX_NETWORK_ADDRESSES
+from runlane.scanning.tools.targets import containing_values
 
-_MAX_HOST_BITS: Final = MAX_NETWORK_ADDRESSES.bit_length() - 1
 _HOSTS_PER_QUERY: Final = 250
 """Limits memory and the time between awaits: one name can have over 100 parent domains."""
 
@@ -28,9 +25,7 @@ async def find_host_targets(
     """
     found: dict[str, UUID] = {}
     remaining = iter(hosts)
-    while candidates := {
-        host: list(_containing_values(host)) for host in islice(remaining, _HOSTS_PER_QUERY)
-    }:
+    while candidates := {host: list(containing_values(host)) for host in islice(remaining, _HOSTS_PER_QUERY)}:
         statement = select_targets(workspace_id).where(
             targets.c.network_id == network_id,
             query.any_of(targets.c.value, {value for values in candidates.values() for value in values}),
@@ -49,19 +44,4 @@ def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str
     `domains` is chosen instead of the hosts that it contains, even if it is not in `hosts` itself.
     """
     known = {*hosts, *domains}
-    return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}
-
-
-def _containing_values(host: str) -> Iterator[str]:
-    """Yield a host and the domains or CIDR ranges that contain it, most specific first.
-
-    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains and ranges of
-    more than `MAX_NETWORK_ADDRESSES` addresses are left out, because they cannot be targets.
-    """
-    yield host
-    if (address := parse_address(host)) is not None:
-        for bits in range(1, _MAX_HOST_BITS + 1):
-            yield str(ip_network((address, address.max_prefixlen - bits), strict=False))
-    else:
-        while "." in (host := host.partition(".")[2]):
-            yield host
+    return {[value for value in containing_values(host) if value in known][-1] for host in hosts}

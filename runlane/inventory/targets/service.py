@@ -8,7 +8,7 @@ from typing import Final
 from uuid import UUID
 
 import asyncpg
-from sqlalchemy import delete, select, update
+from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -24,13 +24,12 @@ from runlane.db import containment, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import assets, target_group_members, targets
+from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
 from runlane.inventory.targets.selection import (
     TargetSelection,
-    find_groups,
     find_missing_targets,
     source_from_selection,
 )
@@ -75,7 +74,6 @@ class TagUpdate:
     """
 
     targets: Sequence[UUID] = ()
-    groups: Sequence[str] = ()
     tags: Sequence[str] = ()
     add: Sequence[str] = ()
     remove: Sequence[str] = ()
@@ -284,17 +282,16 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
 
     Raises:
         Invalid: `targets.tags` for an invalid tag or too many tags; `targets.none` for an empty request.
-        NotFound: `target.not_found`, `group.not_found`.
+        NotFound: `target.not_found`.
     """
     add, remove = list(check_tags(request.add)), list(check_tags(request.remove))
-    if not (add or remove) or not (request.targets or request.groups or request.tags):
+    if not (add or remove) or not (request.targets or request.tags):
         detail = "Select targets with `targets`, `groups` or `tags`, and set `add` or `remove`."
         raise Invalid(detail, code="targets.none", fields={"add": detail})
     if missing := await find_missing_targets(conn, workspace_id, request.targets):
         detail = f"Targets not found: {', '.join(map(str, missing[:5]))}. {NOT_FOUND_HINT}"
         raise NotFound(detail, code="target.not_found", fields={"targets": detail})
-    groups = await find_groups(conn, workspace_id, request.groups)
-    source = source_from_selection(TargetSelection(request.targets, groups, request.tags))
+    source = source_from_selection(TargetSelection(request.targets, request.tags))
     [(changed, max_tags)] = await conn.fetch(
         _UPDATE_TAGS.format(source=source.query), workspace_id, {"add": add, "remove": remove}, *source.values
     )
@@ -340,7 +337,7 @@ async def set_network(
 async def delete_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
 ) -> TargetRow:
-    """Mark a target as deleted, which hides its inventory and removes it from groups and future runs.
+    """Mark a target as deleted, which hides its inventory and removes it from future runs.
 
     Assets that another target contains stay visible, with their findings.
 
@@ -358,9 +355,6 @@ async def delete_target(
     await query.execute(conn, hide.values(deleted_at=query.clock_timestamp()))
     mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
     await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
-    await query.execute(
-        conn, delete(target_group_members).filter_by(workspace_id=workspace_id, target_id=target_id)
-    )
     event = envelope(
         EVENT_CATALOG.target.deleted,
         TargetDeleted(target_id=target_id, kind=target.kind, value=target.value),

@@ -342,7 +342,7 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
 
 async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> UUID:
     template = schedule.run
-    target_ids, group_ids = list(map(UUID, template["targets"])), list(map(UUID, template["groups"]))
+    target_ids = list(map(UUID, template["targets"]))
     resolved = await configure_definition(
         conn, schedule.workspace_id, template["definition"], template["config"]
     )
@@ -350,7 +350,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         workspace_id=schedule.workspace_id,
         definition=resolved.definition,
         target_ids=(),
-        source=source_from_selection(TargetSelection(target_ids, group_ids, template["tags"])),
+        source=source_from_selection(TargetSelection(target_ids, template["tags"])),
         name=schedule.name,
         priority=Priority(template["priority"]),
         created_by=firing.requested_by or schedule.created_by,

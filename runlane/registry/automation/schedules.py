@@ -17,7 +17,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
 from runlane.core import names
-from runlane.core.errors import Forbidden, Invalid, NotFound
+from runlane.core.errors import Forbidden, Invalid
 from runlane.core.names import validate_resource_name
 from runlane.core.schedule_spec import ScheduleTiming, parse_timing, validate_spec
 from runlane.db import locks, query
@@ -26,7 +26,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
-from runlane.inventory.targets.selection import find_missing_targets, pin_groups
+from runlane.inventory.targets.selection import find_missing_targets
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
@@ -271,12 +271,8 @@ async def _validate(
         errors.update(error.fields or {"definition": error.detail})
     if missing := await find_missing_targets(conn, request.workspace_id, list(map(UUID, run["targets"]))):
         errors["targets"] = f"Targets not found: {', '.join(map(str, missing[:5]))}."
-    if not (run["targets"] or run["groups"] or run["tags"]):
+    if not (run["targets"] or run["tags"]):
         errors["targets"] = "Specify at least one target, group or tag."
-    try:
-        run["groups"] = list(map(str, await pin_groups(conn, request.workspace_id, run["groups"])))
-    except NotFound as error:
-        errors["groups"] = error.detail
     if errors:
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)

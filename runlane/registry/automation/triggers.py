@@ -22,7 +22,7 @@ from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import TargetSource, in_group_sql
+from runlane.inventory.targets.selection import TargetSource
 from runlane.inventory.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
@@ -93,10 +93,6 @@ JOIN workflow_definitions d ON d.id = $3
 CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (dequeued.rule - 1) AS entry) o
 WHERE {TRIGGER_EVENT_SQL} = dequeued.event
   AND (NOT o.entry ? 'tags' OR t.tags && ARRAY(SELECT jsonb_array_elements_text(o.entry -> 'tags')))
-  AND (NOT o.entry ? 'groups' OR EXISTS (
-    SELECT FROM target_groups named
-    WHERE named.workspace_id = t.workspace_id AND o.entry -> 'groups' ? named.name
-      AND {in_group_sql("t", "named.id")}))
   AND (NOT o.entry ? 'projects' OR EXISTS (
     SELECT FROM projects p
     WHERE p.id = dequeued.project_id AND p.deleted_at IS NULL AND o.entry -> 'projects' ? p.name))

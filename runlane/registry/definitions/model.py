@@ -74,7 +74,6 @@ class Trigger(StrictModel):
 
     event: str
     tags: _Filter = Field([])
-    groups: _Filter = Field([])
     tools: _Filter = Field([])
     severity: _Filter = Field([])
     definitions: _Filter = Field([])

@@ -10,7 +10,6 @@ from typing import Any, Final, TypeAlias
 
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import job_targets_sql
-from runlane.inventory.targets.selection import in_group_sql
 from runlane.registry.policies import exclusions
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import PORTS_PER_JOB
@@ -33,8 +32,8 @@ WITH restricted AS (
   UNION SELECT target_id FROM blackout_windows WHERE workspace_id = $1
   UNION SELECT t.id FROM blackout_windows w, LATERAL (
     SELECT id FROM targets t
-    WHERE t.workspace_id = $1 AND (t.tags @> ARRAY[w.tag] OR {in_group_sql("t", "w.group_id")}) OFFSET 0) t
-  WHERE w.workspace_id = $1 AND num_nonnulls(w.tag, w.group_id) > 0
+    WHERE t.workspace_id = $1 AND t.tags @> ARRAY[w.tag] OFFSET 0) t
+  WHERE w.workspace_id = $1 AND w.tag IS NOT NULL
 )
 SELECT CASE WHEN {exclusions.is_excluded_sql("j")} THEN j.asset_id::text
             WHEN EXISTS (SELECT FROM restricted WHERE target_id IS NOT NULL) THEN (

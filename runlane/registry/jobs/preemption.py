@@ -45,7 +45,7 @@ JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_allows_s
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL
 JOIN tools t ON t.id = j.tool_id
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers_sql("j", first=2)}
-LIMIT $6
+LIMIT $5
 """
 
 _JOBS_IN_BATCHES: Final = f"""

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Blackout windows: periods in which a workspace, target, group, tag or internal network is not scanned.
+"""Blackout windows: periods in which a workspace, target, tag or internal network is not scanned.
 
 Each job is checked before it is sent to a worker, and again when the worker claims it. If a window applies,
 the job is postponed until the window ends. For jobs that are already running when a window begins, see
@@ -24,7 +24,6 @@ from runlane.db.containment import job_targets_sql
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import blackout_windows, job_histories, targets
 from runlane.inventory.targets.networks import pin_network
-from runlane.inventory.targets.selection import in_group_sql, pin_groups
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies.blackout_windows import (
     BlackoutPolicy,
@@ -41,14 +40,12 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 class NewWindow:
     """A request to create a blackout window.
 
-    If no target, group, tag or network is given, it covers the whole workspace. Groups and networks are given
-    by name or id.
+    If no target, tag or network is given, it covers the whole workspace. Networks are given by name or id.
     """
 
     workspace_id: UUID
     period: WeeklyPeriod | OneOffPeriod
     target_id: UUID | None = None
-    group: str | None = None
     tag: str | None = None
     policy: BlackoutPolicy = BlackoutPolicy.FINISH
     network: str | None = None
@@ -60,7 +57,6 @@ class BlackoutRow:
 
     id: UUID
     target_id: UUID | None
-    group_id: UUID | None
     tag: str | None
     network_id: UUID | None
     policy: BlackoutPolicy
@@ -81,19 +77,18 @@ class OpenWindow:
 
     until: datetime
     target_id: UUID | None
-    group_id: UUID | None
     tag: str | None
     network_id: UUID | None
     policy: BlackoutPolicy
     reason: str | None
 
     @property
-    def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The `(target id, group id, tag, network id)` to which this blackout window applies.
+    def scope(self) -> tuple[UUID | None, str | None, UUID | None]:
+        """The `(target id, tag, network id)` to which this blackout window applies.
 
-        All four are None if it applies to the whole workspace.
+        All three are None if it applies to the whole workspace.
         """
-        return self.target_id, self.group_id, self.tag, self.network_id
+        return self.target_id, self.tag, self.network_id
 
     @property
     def text(self) -> str:
@@ -111,16 +106,16 @@ _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 def covers_sql(job: str, *, first: int) -> str:
     """Build a SQL condition for whether a blackout window applies to a job.
 
-    `job` is the alias of the jobs table. The query must pass the window's target, group, tag and network as
-    four consecutive parameters. For example, with `first=3` they are `$3` to `$6`.
+    `job` is the alias of the jobs table. The query must pass the window's target, tag and network as
+    three consecutive parameters. For example, with `first=3` they are `$3` to `$5`.
     """
-    target, group, tag, network = (f"${first + number}" for number in range(4))
-    return f"""(num_nonnulls({target}::uuid, {group}::uuid, {tag}::text, {network}::uuid) = 0
+    target, tag, network = (f"${first + number}" for number in range(3))
+    return f"""(num_nonnulls({target}::uuid, {tag}::text, {network}::uuid) = 0
   OR {job}.network_id = {network}
   OR {network}::uuid IS NULL AND EXISTS (
     SELECT FROM targets t
     WHERE t.workspace_id = {job}.workspace_id AND t.id = ANY (ARRAY{job_targets_sql(job)})
-      AND (t.id = {target} OR t.tags @> ARRAY[{tag}::text] OR {in_group_sql("t", group)})))"""
+      AND (t.id = {target} OR t.tags @> ARRAY[{tag}::text])))"""
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
@@ -137,17 +132,17 @@ WHERE id = ANY(ARRAY(
 """
 
 
-_DEFER_STEP: Final = _defer_sql("run_id = $6 AND step_id = $7 AND dispatch_id IS NULL")
-_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $6")
+_DEFER_STEP: Final = _defer_sql("run_id = $5 AND step_id = $6 AND dispatch_id IS NULL")
+_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $5")
 
 # Ordered to use `jobs_dispatchable`; otherwise the planner scans finished jobs.
 _IS_DEFERRED: Final = f"""
 SELECT (SELECT id FROM jobs
-        WHERE run_id = $6 AND step_id = $7 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
+        WHERE run_id = $5 AND step_id = $6 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
         ORDER BY priority, created_at, id LIMIT 1) IS NOT NULL
 """
 
-# Also releases jobs whose target has since left the group or lost the tag. A job that another window covers
+# Also releases jobs whose target has since lost the tag. A job that another window covers
 # until the same time is deferred again at its next dispatch.
 _RELEASE: Final = f"""
 UPDATE jobs SET due_at = clock_timestamp()
@@ -161,15 +156,14 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
     Raises:
         Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;
             `blackout.time_zone`; `blackout.scope` if more than one scope is set.
-        NotFound: `target.not_found`, `group.not_found`, `network.not_found`.
+        NotFound: `target.not_found`, `network.not_found`.
         Conflict: `blackout.too_many`.
     """
     workspace_id, target_id = request.workspace_id, request.target_id
     check_window(request.period)
-    if sum(scope is not None for scope in (target_id, request.group, request.tag, request.network)) > 1:
-        detail = "Set at most one of `target_id`, `group`, `tag` and `network`."
+    if sum(scope is not None for scope in (target_id, request.tag, request.network)) > 1:
+        detail = "Set at most one of `target_id`, `tag` and `network`."
         raise Invalid(detail, code="blackout.scope", fields={"target_id": detail})
-    groups = await pin_groups(conn, workspace_id, [request.group] if request.group is not None else [])
     network_id = None if request.network is None else await pin_network(conn, workspace_id, request.network)
     if target_id:
         target = select(targets.c.id).filter_by(workspace_id=workspace_id, id=target_id, deleted_at=None)
@@ -178,7 +172,7 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
     statement = (
         insert(blackout_windows)
         .values(workspace_id=workspace_id, target_id=target_id, network_id=network_id, tag=request.tag)
-        .values(group_id=groups[0] if groups else None, policy=request.policy, **asdict(request.period))
+        .values(policy=request.policy, **asdict(request.period))
         .values(reason=audit.clean_reason, created_by=audit.name)
     )
     window = await query.fetch_one(conn, statement.returning(blackout_windows), BlackoutRow)
@@ -223,7 +217,7 @@ async def list_open_windows(
     windows = []
     for row in rows:
         if until := open_until(_to_period(row), now):
-            scope = (row["target_id"], row["group_id"], row["tag"], row["network_id"])
+            scope = (row["target_id"], row["tag"], row["network_id"])
             windows.append(OpenWindow(until, *scope, BlackoutPolicy(row["policy"]), row["reason"]))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 

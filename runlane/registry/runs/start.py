@@ -25,7 +25,6 @@ from runlane.db.tables import job_histories, secrets, tools, workspaces
 from runlane.inventory.targets.selection import (
     TargetSelection,
     TargetSource,
-    find_groups,
     find_missing_targets,
     source_from_selection,
 )
@@ -71,7 +70,6 @@ class RunRequest:
     priority: Priority
     config: Mapping[str, Mapping[str, object]]
     created_by: str
-    groups: Sequence[str] = ()
     tags: Sequence[str] = ()
     exclude: Sequence[str] = ()
     rate_per_s: int | None = None
@@ -160,9 +158,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
 
     Raises:
         Invalid: `definition.*` if the definition or an option is invalid; `exclusion.*`.
-        NotFound: `group.not_found`.
     """
-    groups = await find_groups(conn, request.workspace_id, request.groups)
     resolved = await configure_definition(conn, request.workspace_id, request.definition, request.config)
     return StartRun(
         workspace_id=request.workspace_id,
@@ -173,7 +169,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         created_by=request.created_by,
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
-        source=source_from_selection(TargetSelection(request.targets, groups, request.tags)),
+        source=source_from_selection(TargetSelection(request.targets, request.tags)),
         exclusions=[infer_exclusion(text) for text in request.exclude],
         rate_per_s=request.rate_per_s,
         is_exact=request.exact,
@@ -186,7 +182,7 @@ async def _default_name(conn: Connection, request: RunRequest, definition: Defin
     if definition.name not in BUILTIN:
         return definition.name
     values = await get_target_values(conn, request.workspace_id, request.targets)
-    first, *others = (*values.values(), *request.groups, *request.tags) or (definition.name,)
+    first, *others = (*values.values(), *request.tags) or (definition.name,)
     return f"Scan of {first[:150]}" + (f" and {len(others)} more" if others else "")
 
 

@@ -173,6 +173,21 @@ def check_tags(tags: Sequence[str]) -> Iterator[str]:
         yield tag
 
 
+def containing_values(host: str) -> Iterator[str]:
+    """Yield a host and the domains or CIDR ranges that contain it, most specific first.
+
+    For example, `a.example.com` yields `a.example.com` and `example.com`. Top-level domains and ranges of
+    more than `MAX_NETWORK_ADDRESSES` addresses are left out, because they cannot be targets.
+    """
+    yield host
+    if (address := parse_address(host)) is not None:
+        for bits in range(1, MAX_NETWORK_ADDRESSES.bit_length()):
+            yield str(ip_network((address, address.max_prefixlen - bits), strict=False))
+    else:
+        while "." in (host := host.partition(".")[2]):
+            yield host
+
+
 def _refuse_unsafe_text(text: str) -> None:
     if not text:
         raise _invalid("empty", "The target is empty. Specify a domain, an IP address or a CIDR.")

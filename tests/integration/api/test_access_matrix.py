@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 # The expected scopes are stated here, independently of the routes that declare them.
 SCOPE_FAMILIES = {
-    "targets": "targets target-groups projects networks",
+    "targets": "targets projects networks",
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
@@ -79,8 +79,6 @@ TOOL_ROUTES = {
 REFERENCES = {
     "base": "run_id",
     "findings": "finding_id",
-    "group": "group_id",
-    "groups": "group_id",
     "network": "network_id",
     "network_id": "network_id",
     "rule": "rule_id",

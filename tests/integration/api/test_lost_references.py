@@ -1,7 +1,6 @@
 """A request that refers to a concurrently deleted resource is rejected and writes nothing."""
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 from uuid import UUID, uuid4
@@ -11,7 +10,6 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.policies import rate_limits
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.waiting import until
@@ -24,7 +22,7 @@ SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
 """
 WRITTEN: Final = (
     *("targets", "workers", "rates", "exclusions", "outbox_batches"),
-    *("blackout_windows", "notification_rules", "schedules", "projects", "target_group_members"),
+    *("blackout_windows", "notification_rules", "schedules", "projects"),
 )
 WEEKLY: Final = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
 DEFINITION: Final = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
@@ -48,17 +46,6 @@ IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
             "incarnation": str(uuid4()),
         },
     ),
-}
-ABOUT_GROUP: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
-    "member": ("POST", "/v1/target-groups/{group}/members", {"targets": ["{target}"]}),
-    "window": ("POST", "/v1/blackouts", {"group": "team", "weekly": WEEKLY}),
-    "rule": ("PUT", "/v1/notifications/rules", {"name": "n", "types": ["job.failed"], "group": "team"}),
-    "schedule": (
-        "POST",
-        "/v1/schedules",
-        {"name": "nightly", "definition": DEFINITION, "groups": ["team"], "cron": "0 3 * * *"},
-    ),
-    "project": ("POST", "/v1/projects", {"name": "p", "rules": [{"kind": "group", "value": "team"}]}),
 }
 
 
@@ -121,41 +108,4 @@ async def test_reference_to_a_concurrently_deleted_network_is_rejected(
     )
 
     assert_problem(response, 404, "network.not_found")
-    assert await counts(pool) == before
-
-
-@pytest.mark.parametrize("case", ABOUT_GROUP)
-async def test_reference_to_a_concurrently_deleted_group_is_rejected(
-    api: ApiHarness, caller: Caller, pool: Pool, case: str
-) -> None:
-    created = await caller.http.post("/v1/target-groups", json={"name": "team"})
-    ids = {"group": created.json()["id"], "target": await api.add_target(caller)}
-    before = await counts(pool)
-    method, path, body = ABOUT_GROUP[case]
-
-    response = await while_deleted(
-        pool,
-        lambda: caller.http.request(method, path.format(**ids), json=filled(body, ids)),
-        "DELETE FROM target_groups",
-    )
-
-    problem = response.json()
-    assert response.status_code in {404, 422}, response.text
-    assert re.search(r"Group(s| '[^']+') not found", str(problem))
-    assert await counts(pool) == before
-
-
-async def test_foreign_key_violation_is_a_conflict(
-    caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-
-    async def holds_nothing(*_: object) -> str:
-        return "site"
-
-    monkeypatch.setattr(rate_limits, "pin_network_by_id", holds_nothing)
-    before = await counts(pool)
-
-    response = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})
-
-    assert_problem(response, 409, "reference.gone")
     assert await counts(pool) == before

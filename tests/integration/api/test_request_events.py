@@ -11,9 +11,9 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter
 
 from api.dependencies import Access
+from api.projects.routes import router
 from api.request_events import emits
 from api.schemas import ResponseModel
-from api.targets.routes import router
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.counters import MAX_EVENT_TYPES, PublishFailureCounter
 from runlane.bridge.bus.outbox import publish_best_effort
@@ -49,52 +49,46 @@ def rejected(workspace_id: UUID) -> Envelope:
     return envelope(leaf, payload, workspace_id=workspace_id, subject=f"worker/{payload.worker_id}")
 
 
+RULES = [{"kind": "tag", "value": "prod"}]
+PROJECT = {"name": "shops", "rules": RULES}
+
+
 async def test_event_contains_request_and_response_fields(caller: Caller, pool: Pool) -> None:
-    created = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["prod"]})
-    path = f"/v1/target-groups/{created.json()['id']}"
+    created = await caller.http.post("/v1/projects", json=PROJECT)
+    path = f"/v1/projects/{created.json()['id']}"
     edited = await caller.http.patch(path, json={"name": "stores"}, headers={"If-Match": '"1"'})
-    body = {"tags": ["eu"], "reason": "there is none yet"}
-    nothing = await caller.http.post(f"{path}/members", json=body)
     deleted = await caller.http.delete(path, params={"reason": "sold"})
 
-    assert [entry.status_code for entry in (created, edited, nothing, deleted)] == [201, 200, 200, 200]
+    assert [entry.status_code for entry in (created, edited, deleted)] == [201, 200, 200]
     rows = await pool.fetch(
         "SELECT type, subject, data, attributes FROM outbox WHERE type LIKE 'asset_group.%' ORDER BY id"
     )
     assert [row["type"].rpartition(".")[2] for row in rows] == ["created", "updated", "deleted"]
-    assert {row["subject"] for row in rows} == {f"group/{created.json()['id']}"}
+    assert {row["subject"] for row in rows} == {f"project/{created.json()['id']}"}
     assert {row["attributes"]["actortype"] for row in rows} == {"api_key"}
     assert rows[0]["data"] == {
         "resource_id": created.json()["id"],
         "reason": None,
-        "changes": {"name": "shops", "tags": ["prod"]},
-        "metadata": {"name": "shops", "members": 0, "targets": 0},
+        "changes": PROJECT,
+        "metadata": {"name": "shops", "assets": 0},
         "truncated": False,
     }
     assert rows[1]["data"]["changes"] == {"name": "stores"}
     assert (rows[2]["data"]["changes"], rows[2]["data"]["reason"]) == ({}, "sold")
 
 
-async def test_long_list_is_replaced_by_its_length(api: ApiHarness, caller: Caller, pool: Pool) -> None:
-    await api.add_target(caller, "a.test")
-    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()["id"]
-    retag = {"targets": [(await caller.http.get("/v1/targets")).json()["items"][0]["id"]], "add": ["prod"]}
-    await caller.http.post("/v1/targets/tags", json=retag)
-    tags = ["prod", *(f"t{number}" for number in range(19))]
-    members = {"tags": tags, "values": ["a.test"] * 21}
-    response = await caller.http.post(f"/v1/target-groups/{group}/members", json=members)
+async def test_long_list_is_replaced_by_its_length(caller: Caller, pool: Pool) -> None:
+    await caller.http.post("/v1/projects", json=PROJECT | {"rules": RULES * 21})
 
-    assert response.json()["changed"] == 1, response.text
-    data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.updated'")
-    assert data["changes"] == {"tags": tags, "values": {"count": 21}}
-    assert data["metadata"] == {"name": "shops", "members": 1, "targets": 1, "changed": 1}
+    data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.created'")
+    assert data["changes"] == {"name": "shops", "rules": {"count": 21}}
 
 
 async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool: Pool) -> None:
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     for number, given in enumerate((trace, "00-evil\t", "ff" + trace[2:])):
         response = await caller.http.post(
-            "/v1/target-groups", json={"name": f"g{number}"}, headers={"traceparent": given}
+            "/v1/projects", json=PROJECT | {"name": f"g{number}"}, headers={"traceparent": given}
         )
         assert response.status_code == 201
 
@@ -122,11 +116,11 @@ async def test_a_request_whose_event_cannot_be_written_changes_nothing(
     database: Database, caller: Caller, pool: Pool
 ) -> None:
     async with refusing(database, "runlane_api"):
-        response = await caller.http.post("/v1/target-groups", json={"name": "shops"})
+        response = await caller.http.post("/v1/projects", json=PROJECT)
 
     assert response.status_code == 500
-    assert await pool.fetchval("SELECT count(*) FROM target_groups") == 0
-    assert (await caller.http.post("/v1/target-groups", json={"name": "shops"})).status_code == 201
+    assert await pool.fetchval("SELECT count(*) FROM projects") == 0
+    assert (await caller.http.post("/v1/projects", json=PROJECT)).status_code == 201
 
 
 async def test_best_effort_publish_counts_rejected_events(
@@ -171,15 +165,15 @@ async def test_oversized_request_event_is_truncated(
     caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sizes, "MAX_DATA_BYTES", sizes._RESERVED_BYTES + 400)
-    tags = [f"{number:02}-{'shop-' * 5}end" for number in range(20)]
+    rules = [{"kind": "tag", "value": f"shop-{number}"} for number in range(20)]
 
-    created = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": tags})
+    created = await caller.http.post("/v1/projects", json={"name": "shops", "rules": rules})
 
     assert created.status_code == 201, created.text
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.created'")
-    size = len(json.dumps(tags, separators=(",", ":")))
-    assert data["changes"] == {"name": "shops", "tags": {"bytes": size}}
-    assert data["metadata"] == {"name": "shops", "members": 0, "targets": 0}
+    size = len(json.dumps(rules, separators=(",", ":")))
+    assert data["changes"] == {"name": "shops", "rules": {"bytes": size}}
+    assert data["metadata"] == {"name": "shops", "assets": 0}
     assert data["truncated"] is True
 
 
@@ -225,7 +219,7 @@ def test_failure_counter_limits_label_cardinality() -> None:
 
 
 def test_an_emitting_route_keeps_its_signature() -> None:
-    create = next(route for route in router.routes if getattr(route, "name", "") == "create_target_group")
+    create = next(route for route in router.routes if getattr(route, "name", "") == "create_project")
 
     assert {"access", "body", "response"} <= set(create.endpoint.__annotations__)  # type: ignore[attr-defined]
 
@@ -235,4 +229,4 @@ def test_emits_rejects_a_route_without_id_and_version() -> None:
         raise NotImplementedError
 
     with pytest.raises(Defect, match="Route remove must take"):
-        emits(EVENT_CATALOG.asset_group.deleted, names.group_subject)(remove)
+        emits(EVENT_CATALOG.asset_group.deleted, names.project_subject)(remove)

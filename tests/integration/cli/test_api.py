@@ -207,7 +207,6 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
         "run",
         "job",
         "target",
-        "target group",
         "target network",
         "asset project",
         "schedule",

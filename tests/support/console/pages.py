@@ -24,8 +24,6 @@ CONTENT: Final = {
     "/advisories/sources": "Ingested nginx.json",
     "/inventory/certificates": "Current shop.acme.test:443",
     "/search?q=jetty": "ci.acme.test:443",
-    "/groups": "external",
-    "/groups/{group_id}": "acme.test external production 1 critical",
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
     "/definitions": "lack httpx, katana, nmap, nuclei, subfinder.",
@@ -61,7 +59,6 @@ CONTENT: Final = {
 }
 """Text that each page shows in a workspace seeded with `HOSTILE`."""
 SELECTIONS: Final = {
-    "/groups/{group_id:uuid}/remove": "target_id",
     "/work-items/retry": "item_id",
     "/dead-letters/redrive": "letter_id",
     "/dead-letters/purge": "letter_id",

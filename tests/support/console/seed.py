@@ -130,7 +130,6 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     ids["open_run_id"] = await post("/runs", name="Release check", **scan)
     await scanner.run(ids["open_run_id"], ["subdomains"])
     ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
-    ids["group_id"] = await post("/target-groups", name=f"Public{label}", tags=["external"])
     ids["project_id"] = await post(
         "/projects", name=f"Shop{label}", rules=[{"kind": "domain", "value": "shop.acme.test"}]
     )

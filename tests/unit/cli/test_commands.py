@@ -258,8 +258,6 @@ def test_malformed_response_names_the_field(response: Json) -> None:
         *(
             (same, same)
             for same in (
-                "target group add a b",
-                "target group remove a b",
                 "admin serve lanes",
                 "run list --status",
             )

@@ -8,7 +8,7 @@ from runlane.bridge.events.policy import Severity
 
 _AUDIT: Final = "runlane.bridge.bus.audit"
 _MEMBERS: Final = "runlane.workspaces.members"
-_GROUPS: Final = "api.targets.routes"
+_GROUPS: Final = "api.projects.routes"
 
 
 class _WorkspaceConfig(Branch):

@@ -81,7 +81,7 @@ class TargetDeleted(Payload):
 
 
 class AssetGroupPayload(RequestPayload):
-    """A target group was created, updated or deleted. `metadata` holds its current name and size."""
+    """A request created, updated or deleted a project. `changes` holds the request, with its rules."""
 
 
 class NetworkPayload(ActionPayload):

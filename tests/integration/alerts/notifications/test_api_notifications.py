@@ -95,9 +95,7 @@ async def test_rule_that_can_never_match_is_rejected(caller: Caller) -> None:
         ({"types": ["notification"]}, 422, "notification.type"),
         ({"recipients": ["nobody"]}, 422, "notification.recipient"),
         ({"severity": "none"}, 422, "request.invalid"),
-        ({"group": "none"}, 404, "group.not_found"),
         ({"target_id": str(UUID(int=1))}, 404, "target.not_found"),
-        ({"target_id": str(UUID(int=1)), "group": "x"}, 422, "notification.scope"),
     ):
         assert_problem(await caller.http.put(f"{ROOT}/rules", json={"name": "x", **body}), status, code)
 
@@ -122,13 +120,6 @@ async def test_mute_is_listed_until_deleted(caller: Caller) -> None:
     assert (await caller.http.get(f"{ROOT}/mutes")).json()["items"] == []
     gone = await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")
     assert_problem(gone, 404, "notification_mute.not_found")
-
-
-async def test_group_used_by_a_rule_cannot_be_deleted(caller: Caller) -> None:
-    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
-    await caller.http.put(f"{ROOT}/rules", json={"name": "shops", "group": "shops"})
-
-    assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
 async def test_inbox_and_rules_need_their_scopes(api: ApiHarness, caller: Caller) -> None:

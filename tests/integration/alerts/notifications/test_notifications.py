@@ -270,7 +270,7 @@ async def test_digest_closes_after_an_idle_minute(pool: Pool, settings: Settings
     assert [row["events"] for row in await read_inbox(pool, "ann")][-2:] == [10, 1]
 
 
-async def test_target_and_group_rules_resolve_the_target_of_an_event(
+async def test_target_rule_matches_through_the_asset(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     for name in ("ann", "ben"):
@@ -286,14 +286,9 @@ async def test_target_and_group_rules_resolve_the_target_of_an_event(
         workspace_id,
         target,
     )
-    await pool.execute(
-        "INSERT INTO target_groups (workspace_id, name, tags) VALUES ($1, 'shops', '{shop}')", workspace_id
-    )
     await save_rule(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, enabled=False))
     target_rule = NewRule(workspace_id, "one", ["vulnerability"], Severity.LOW, target, recipients=["ann"])
     await save_rule(pool, target_rule)
-    group_rule = NewRule(workspace_id, "shops", [], Severity.HIGH, group="shops", recipients=["ben"])
-    await save_rule(pool, group_rule)
     found = inventory.VulnerabilityDetected(
         vulnerability_id=uuid4(), asset_id=asset, check_id="x", severity="high", url=None
     )
@@ -305,7 +300,7 @@ async def test_target_and_group_rules_resolve_the_target_of_an_event(
     assert [(row["type"], row["target_id"]) for row in await read_inbox(pool, "ann")] == [
         ("vulnerability.detected", target)
     ]
-    assert len(await read_inbox(pool, "ben")) == 1
+    assert not await read_inbox(pool, "ben")
 
 
 async def test_mute_suppresses_notifications_until_it_expires(

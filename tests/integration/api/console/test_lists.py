@@ -86,8 +86,8 @@ async def test_csv_has_every_matching_page_and_no_formulas(
     await console.submit("/targets/new", {"text": "\n".join(f"h{n:03}.test,t{n % 2}" for n in range(420))})
     rows = await download(console, "/targets?tag=t1&sort=value&limit=2")
     assert [row["Target"] for row in rows] == [f"h{n:03}.test" for n in range(1, 420, 2)]
-    await console.submit("/groups/new", {"name": "=1+1;@x"})
-    assert (await download(console, "/groups"))[0]["Group"] == "'=1+1;'@x"
+    await console.submit("/projects/new", {"name": "=1+1;@x", "port": "80"})
+    assert (await download(console, "/projects"))[0]["Project"] == "'=1+1;'@x"
     monkeypatch.setattr("api.console.export.MAX_ROWS", 419)
     assert "Narrow it" in text_of(await console.http.get("/targets?_csv=1"))
 

@@ -135,7 +135,7 @@ async def test_invalid_project_reports_all_errors(caller: Caller) -> None:
     rules = [
         DOMAIN,
         {"kind": "target", "value": str(uuid4())},
-        {"kind": "group", "value": "none"},
+        {"kind": "tag", "value": "No tag"},
         {"kind": "cidr", "value": "10.0.0.1/8"},
         {"kind": "port", "value": "0"},
     ]
@@ -150,23 +150,19 @@ async def test_invalid_project_reports_all_errors(caller: Caller) -> None:
     )
 
 
-async def test_group_rule_follows_group_members_and_blocks_group_deletion(
-    api: ApiHarness, caller: Caller, pool: Pool
-) -> None:
+async def test_tag_rule_follows_the_tags(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await insert_assets(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
     await insert_assets(pool, await api.add_target(caller, "other.test"), "a.other.test")
-    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
-    created = await create_project(caller, "grouped", {"kind": "group", "value": "shops"})
+    created = await create_project(caller, "tagged", {"kind": "tag", "value": "shops"})
     await evaluate_all(pool)
-    await caller.http.post(f"/v1/target-groups/{group['id']}/members", json={"values": ["shop.test"]})
-    changed = make_event(caller, "asset_group.updated")
+    await pool.execute("UPDATE targets SET tags = '{shops}' WHERE value = 'shop.test'")
+    changed = make_event(caller, "target.updated")
 
     await handle_events(pool, [changed])
     await evaluate_all(pool)
 
     (inside,) = (await caller.http.get(f"{ROOT}/{created['id']}/assets")).json()["items"]
     assert inside["value"] == "a.shop.test"
-    assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
 async def test_frequent_changes_do_not_starve_the_last_chunk(

@@ -34,7 +34,7 @@ async def test_update_requires_the_current_etag_and_reaches_temporal(
     unconditional = await edit(None, cron="@daily")
     edited = await edit(read.headers["etag"], every_s=7200, name="often", priority="high")
     stale = await edit(read.headers["etag"], cron="@daily")
-    invalid = await edit(edited.headers["etag"], cron="61 * * * *", groups=["unknown"])
+    invalid = await edit(edited.headers["etag"], cron="61 * * * *", targets=[])
     taken = await edit(edited.headers["etag"], name="other")
     await schedule_harness.relay()
 
@@ -45,7 +45,7 @@ async def test_update_requires_the_current_etag_and_reaches_temporal(
         (taken, 409, "schedule.duplicate"),
     ):
         assert_problem(response, status, code)
-    assert invalid.json()["fields"].keys() == {"cron", "groups"}
+    assert invalid.json()["fields"].keys() == {"cron", "targets"}
     shown = edited.json()
     assert (shown["name"], shown["spec"]["cron"], shown["spec"]["every_s"]) == ("often", None, 7200)
     assert (shown["run"]["targets"], shown["run"]["priority"]) == ([schedule_harness.target], "high")
@@ -129,21 +129,20 @@ async def test_firing_does_not_deadlock_with_run_cancellation(
     assert fired.outcome is FiringOutcome.RAN
 
 
-async def test_groups_and_tags_are_resolved_at_firing_time(
+async def test_tags_are_resolved_at_firing_time(
     schedule_harness: ScheduleHarness,
 ) -> None:
     http = schedule_harness.caller.http
-    group = (await http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})).json()["id"]
-    schedule = await schedule_harness.create(targets=[], groups=["shops"], tags=["lab"], overlap="allow")
-    await http.patch(f"/v1/target-groups/{group}", json={"name": "stores"}, headers={"If-Match": '"1"'})
-    used = await http.delete(f"/v1/target-groups/{group}")
+    old = {"text": "old.test,shop lab", "format": "csv"}
+    await http.post("/v1/targets/import", json=old)
+    schedule = await schedule_harness.create(targets=[], tags=["shop", "lab"], overlap="allow")
+    await schedule_harness.api.pool.execute("UPDATE targets SET tags = '{}'")
 
     empty = await schedule_harness.fire(schedule, 0)
     body = {"text": "a.test,shop\nb.test,lab\nc.test,other", "format": "csv"}
     await http.post("/v1/targets/import", json=body)
     filled = await schedule_harness.fire(schedule, 1)
 
-    assert_problem(used, 409, "group.in_use")
     assert empty.outcome is FiringOutcome.SKIPPED
     assert str(empty.reason).startswith("run.no_target")
     rows = await schedule_harness.api.pool.fetch(

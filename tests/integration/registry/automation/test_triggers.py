@@ -170,19 +170,15 @@ async def test_finding_triggers_only_definitions_with_matching_filters(
         "grave": {"event": event, "severity": ["high", "critical"]},
         "tool": {"event": event, "tools": ["webcheck", "nuclei"]},
         "tag": {"event": event, "tags": ["shop"], "severity": "high"},
-        "group": {"event": event, "groups": ["shops"]},
     }
     others = {
         "light": {"event": event, "severity": "low"},
         "scanner": {"event": event, "tools": ["nuclei"]},
         "untagged": {"event": event, "tags": ["lab"]},
-        "elsewhere": {"event": event, "groups": ["labs"]},
         "asset": "asset.discovered",
     }
     for name, on in (matching | others).items():
         await save(caller, name, on=[on])
-    await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})
-    await caller.http.post("/v1/target-groups", json={"name": "labs", "tags": ["lab"]})
     target = await api.add_target(caller)
     await api.pool.execute("UPDATE targets SET tags = '{shop}'")
     run_id = UUID(await api.start_run(caller, target))

@@ -10,7 +10,6 @@ from lanes.tasks.backlogs import interrupt_all
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.inventory.targets.groups import MemberSelection, add_members, create_group, remove_members
 from runlane.registry.jobs import preemption
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
@@ -92,25 +91,12 @@ async def test_window_does_not_affect_other_targets_or_times(pool: Pool, workspa
     assert await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL") == OPEN.ends_at
 
 
-@pytest.mark.parametrize("scope", ["group", "rule", "tag"])
-async def test_group_or_tag_window_defers_matching_jobs_until_deleted(
-    pool: Pool, workspace_id: UUID, scope: str
-) -> None:
+async def test_tag_window_defers_matching_jobs_until_deleted(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE targets SET tags = '{shop,eu}' WHERE value = 'a.test'")
     async with pool.acquire() as conn, conn.transaction():
-        tags = ["shop", "eu"] if scope == "rule" else []
-        group = await create_group(conn, workspace_id, "shops", tags)
-        if scope == "group":
-            members = MemberSelection(values=["a.test"])
-            await add_members(conn, workspace_id, group.id, members)
-        request = NewWindow(
-            workspace_id,
-            OPEN,
-            group=None if scope == "tag" else "shops",
-            tag="shop" if scope == "tag" else None,
-        )
+        request = NewWindow(workspace_id, OPEN, tag="shop")
         row = await create_window(conn, request, AuditContext(name="me"))
 
     response = await host.claim(run.dispatches[0], "key", 10)
@@ -172,19 +158,17 @@ async def has_lock_waiter(pool: Pool) -> bool:
     )
 
 
-async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed(
+async def test_job_whose_target_lost_the_tag_is_due_when_the_window_is_removed(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
-    members = MemberSelection(values=["a.test", "b.test"])
+    await pool.execute("UPDATE targets SET tags = '{shop}'")
     async with pool.acquire() as conn, conn.transaction():
-        group_id = (await create_group(conn, workspace_id, "shops", [])).id
-        await add_members(conn, workspace_id, group_id, members)
-        row = await create_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, tag="shop"), AuditContext())
         await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
-        await remove_members(conn, workspace_id, group_id, members)
+        await conn.execute("UPDATE targets SET tags = '{}'")
         await delete_window(conn, workspace_id, row.id, AuditContext())
     again = await request_batches(pool, workspace_id, run, 1_000_001)
 
@@ -281,11 +265,9 @@ async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) 
         removed = await owner.http.delete(path)
         target = await api.add_target(owner)
         two = await owner.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
-        unknown = await owner.http.post("/v1/blackouts", json=once | {"group": "nobody"})
         tag = (await owner.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
 
     assert_problem(two, 422, "blackout.scope")
-    assert_problem(unknown, 404, "group.not_found")
     assert (tag["tag"], tag["policy"], created.json()["policy"]) == ("x", "cancel", "finish")
     assert created.status_code == 201
     assert (created.json()["weekdays"], created.json()["begins"], created.json()["reason"]) == (

@@ -22,11 +22,11 @@ from runlane.bridge.events import EVENT_POLICY, BusEvent, Envelope, Severity
 from runlane.bridge.events.digests import DIGEST_THRESHOLD, count_individual, get_severity
 
 RECIPIENTS = frozenset({"ann", "ben"})
-TARGET, GROUP = uuid4(), uuid4()
+TARGET = uuid4()
 
 
 def make_facts(event_type: str, severity: Severity, *, target: UUID | None = None) -> EventFacts:
-    return EventFacts(event_type, severity, target, frozenset({GROUP}) if target == TARGET else frozenset())
+    return EventFacts(event_type, severity, target)
 
 
 def route(facts: EventFacts, *rules: RoutingRule, mutes: tuple[MuteScope, ...] = ()) -> set[str]:
@@ -65,12 +65,10 @@ def test_rule_named_default_replaces_the_built_in_rule() -> None:
         (RoutingRule("a", types=("workflow.run",)), False),
         (RoutingRule("a", target_id=TARGET), True),
         (RoutingRule("a", target_id=uuid4()), False),
-        (RoutingRule("a", group_id=GROUP), True),
-        (RoutingRule("a", group_id=uuid4()), False),
         (RoutingRule("a", min_severity=Severity.HIGH), False),
     ],
 )
-def test_rule_filters_by_type_target_group_and_severity(rule: RoutingRule, is_notified: bool) -> None:
+def test_rule_filters_by_type_target_and_severity(rule: RoutingRule, is_notified: bool) -> None:
     facts = make_facts("job.failed", Severity.MEDIUM, target=TARGET)
 
     assert route(facts, RoutingRule(DEFAULT_RULE, enabled=False), rule) == (

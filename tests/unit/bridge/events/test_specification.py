@@ -41,7 +41,7 @@ LANES = {
         "inventory jobs workflows integrations",
         {"target", "scan", "project", "work_item"},
     ),
-    Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "asset_group"}),
+    Lane.PROJECTS: ("assets projects vulnerabilities", {"target"}),
 }
 """For each lane, the specified domains and the additional ones that Runlane subscribes to."""
 

@@ -17,7 +17,6 @@ from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind
         (RuleKind.TECHNOLOGY, " Nginx ", "nginx"),
         (RuleKind.SEVERITY, "high", "high"),
         (RuleKind.TAG, "shop", "shop"),
-        (RuleKind.GROUP, "Our shops", "Our shops"),
     ],
 )
 def test_rule_is_normalized_idempotently(kind: RuleKind, raw: str, normalized: str) -> None:

@@ -47,7 +47,7 @@ def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: objec
             {"event": "vulnerability.detected", "severity": "grave", "tags": []},
             {"on.0.severity", "on.0.tags"},
         ),
-        ({"event": "asset.discovered", "tools": [1], "groups": "x" * 101}, {"on.0.tools.0", "on.0.groups.0"}),
+        ({"event": "asset.discovered", "tools": [1], "tags": "x" * 101}, {"on.0.tools.0", "on.0.tags.0"}),
         ({"event": "request", "tags": ["x"]}, {"on.0.tags"}),
         (["target.created"] * 21, {"on"}),
     ],

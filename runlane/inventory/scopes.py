@@ -1,0 +1,191 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Validation of scopes, and the SQL that evaluates them against the current inventory.
+
+A resolved scope has the IDs of its targets and projects, and is stored as `Scope.as_json()`. A target or
+project that is deleted later stays in it and matches nothing, so a stored scope never widens.
+
+To test one host, call the SQL function `runlane_in_scope(scope, workspace, network, host)`.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+from ipaddress import ip_network
+from typing import Final
+from uuid import UUID
+
+from runlane.core.errors import Invalid, NotFound
+from runlane.core.hosts import normalize_host, normalize_name
+from runlane.db.connection import Connection
+from runlane.scanning.tools.targets import containing_values
+from runlane_sdk.scope import Scope
+
+__all__ = ["Scope", "job_in_scope_sql", "name_scope", "resolve_scope"]
+
+MAX_PATTERNS: Final = 20
+"""Wildcards and ranges per scope. Each is compared with every host."""
+
+_MAX_CANDIDATES: Final = 500
+"""Names that are compared with an unknown one, on each side of it in alphabetical order."""
+
+_NAMES: Final = {
+    "target": "SELECT id, value AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL",
+    "project": "SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL",
+    "tag": "SELECT DISTINCT unnest(tags) AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL",
+    "host": "SELECT value AS name FROM assets WHERE workspace_id = $1 AND deleted_at IS NULL",
+}
+_REMEDIES: Final = {
+    "target": "List targets with `runlane target list`.",
+    "project": "List projects with `runlane asset project list`.",
+    "tag": "No target has it. Add it with `runlane target tag`.",
+    "host": "Scan the target that contains it, or add it with `runlane target create`.",
+}
+
+_MATCHES_PATTERN: Final = f"""
+SELECT EXISTS (SELECT FROM ({_NAMES["target"]}) t WHERE runlane_is_listed($2, name))
+    OR EXISTS (SELECT FROM ({_NAMES["host"]}) a WHERE runlane_is_listed($2, name))
+"""
+
+_IS_ADDRESS_OF_HOST: Final = """
+SELECT entry FROM unnest($2::text[]) entry WHERE CASE WHEN pg_input_is_valid(entry, 'inet') THEN EXISTS (
+  SELECT FROM assets WHERE workspace_id = $1 AND deleted_at IS NULL AND entry::inet >>= ANY (addresses)) END
+"""
+
+# An ID stands in for a name that is ambiguous, or that a comma-separated form field would split.
+_CURRENT_NAMES: Final = """
+SELECT id::text, CASE WHEN deleted_at IS NOT NULL THEN value || ' (deleted)'
+  WHEN NOT EXISTS (SELECT FROM targets o WHERE o.workspace_id = $1 AND o.value = t.value AND o.id <> t.id
+                     AND o.deleted_at IS NULL) THEN value END
+FROM targets t WHERE workspace_id = $1 AND id = ANY ($2::uuid[])
+UNION ALL
+SELECT id::text, CASE WHEN deleted_at IS NOT NULL THEN name || ' (deleted)' WHEN name !~ ',' THEN name END
+FROM projects WHERE workspace_id = $1 AND id = ANY ($3::uuid[])
+"""
+
+
+def job_in_scope_sql(scope: str, job: str) -> str:
+    """Build a condition for whether the job with the alias `job` contacts a host of the jsonb `scope`."""
+    return f"""(runlane_in_scope({scope}, {job}.workspace_id, {job}.network_id, {job}.spec ->> 'host')
+  OR runlane_is_listed({scope} -> 'hosts', {job}.spec ->> 'address'))"""
+
+
+async def resolve_scope(
+    conn: Connection, workspace_id: UUID, scope: Scope, *, discovered: bool = False
+) -> Scope:
+    """Validate a scope, and return it sorted, with normalized hosts and the IDs of targets and projects.
+
+    A host must lie in a target or be the address of a known host. With `discovered`, which suits a scope that
+    is used at once, it must be in the inventory, be a target or lie in a target's range.
+
+    Raises:
+        Invalid: `scope.host` if a host is malformed; `scope.ambiguous` if several networks have a target.
+        NotFound: `target.not_found`, `host.not_found`, `tag.not_found` or `project.not_found`.
+    """
+    targets = await _find_ids(conn, workspace_id, "target", map(_normalize_target, scope.targets))
+    hosts = sorted(set(map(_normalize_host, scope.hosts)))
+    await _check_hosts(conn, workspace_id, hosts, discovered=discovered)
+    tags = sorted(set(scope.tags))
+    if unknown := await _find_unknown(conn, workspace_id, "tag", tags):
+        raise await _not_found(conn, workspace_id, "tag", unknown[0])
+    projects = await _find_ids(conn, workspace_id, "project", scope.projects)
+    return Scope(targets=targets, hosts=hosts, tags=tags, projects=projects)
+
+
+async def name_scope(conn: Connection, workspace_id: UUID, scope: Scope) -> Scope:
+    """Replace the IDs of a resolved scope with names. Those of deleted entries end in ` (deleted)`."""
+    if not (scope.targets or scope.projects):
+        return scope
+    rows = await conn.fetch(_CURRENT_NAMES, workspace_id, scope.targets, scope.projects)
+    names = {row[0]: row[1] for row in rows}
+    kinds = {"targets": scope.targets, "projects": scope.projects}
+    return scope.model_copy(
+        update={kind: sorted(names.get(key) or key for key in ids) for kind, ids in kinds.items()}
+    )
+
+
+def is_pattern(host: str) -> bool:
+    """Return whether an entry of `Scope.hosts` is a wildcard or a range."""
+    return host.startswith("*.") or "/" in host
+
+
+def _normalize_host(text: str) -> str:
+    try:
+        if text.startswith("*."):
+            return f"*.{normalize_name(text[2:], underscores=True)}"
+        if "/" not in text:
+            return normalize_host(text)
+        network = ip_network(text)
+        return str(network if network.num_addresses > 1 else network.network_address)
+    except ValueError as error:
+        detail = f"Invalid host {text!r}. Use a name or address without scheme and port, *.DOMAIN or a CIDR."
+        raise Invalid(detail, code="scope.host", fields={"scope.hosts": detail}) from error
+
+
+def _normalize_target(text: str) -> str:
+    try:
+        return _normalize_host(text)
+    except Invalid:
+        return text
+
+
+async def _find_ids(conn: Connection, workspace_id: UUID, kind: str, texts: Iterable[str]) -> list[str]:
+    wanted: dict[UUID | str, list[str]] = {_parse_id(text): [] for text in texts}
+    for column, key_type in (("id", UUID), ("name", str)):
+        if keys := [key for key in wanted if isinstance(key, key_type)]:
+            statement = f"SELECT * FROM ({_NAMES[kind]}) known WHERE {column} = ANY ($2)"
+            for row in await conn.fetch(statement, workspace_id, keys):
+                wanted[row[column]].append(str(row["id"]))
+    for key, ids in wanted.items():
+        if not ids:
+            raise await _not_found(conn, workspace_id, kind, str(key))
+        if ids[1:]:
+            detail = f"Target '{key}' exists in several networks. Specify an ID: {', '.join(sorted(ids))}."
+            raise Invalid(detail, code="scope.ambiguous", fields={"scope.targets": detail})
+    return sorted({ids[0] for ids in wanted.values()})
+
+
+def _parse_id(text: str) -> UUID | str:
+    with suppress(ValueError):
+        return UUID(text)
+    return text
+
+
+async def _find_unknown(conn: Connection, workspace_id: UUID, kind: str, names: Collection[str]) -> list[str]:
+    statement = f"SELECT name FROM ({_NAMES[kind]}) known WHERE name = ANY ($2)"
+    known = await conn.fetch(statement, workspace_id, list(names)) if names else ()
+    return sorted(set(names) - {row["name"] for row in known})
+
+
+async def _check_hosts(
+    conn: Connection, workspace_id: UUID, hosts: Sequence[str], *, discovered: bool
+) -> None:
+    if (count := sum(map(is_pattern, hosts))) > MAX_PATTERNS:
+        detail = f"A scope can have {MAX_PATTERNS} wildcards and ranges, not {count}. Use a project for more."
+        raise Invalid(detail, code="scope.host", fields={"scope.hosts": detail})
+    unknown = []
+    for host in await _find_unknown(conn, workspace_id, "host", hosts):
+        first = host.removeprefix("*.").partition("/")[0]
+        values = [each for each in containing_values(first) if not discovered or each == host or "/" in each]
+        if len(await _find_unknown(conn, workspace_id, "target", values)) < len(values):
+            continue
+        if not (is_pattern(host) and await conn.fetchval(_MATCHES_PATTERN, workspace_id, [host])):
+            unknown.append(host)
+    if unknown and not discovered:
+        addresses = {row["entry"] for row in await conn.fetch(_IS_ADDRESS_OF_HOST, workspace_id, unknown)}
+        unknown = [host for host in unknown if host not in addresses]
+    if unknown:
+        raise await _not_found(conn, workspace_id, "host", unknown[0])
+
+
+async def _not_found(conn: Connection, workspace_id: UUID, kind: str, name: str) -> NotFound:
+    statement = " UNION ".join(
+        f"(SELECT name FROM ({_NAMES[source]}) known WHERE name {side} LIMIT {_MAX_CANDIDATES})"
+        for source in {"host": ("host", "target")}.get(kind, (kind,))
+        for side in ("< $2 ORDER BY name DESC", "> $2 ORDER BY name")
+    )
+    candidates = [row["name"] for row in await conn.fetch(statement, workspace_id, name)]
+    suggestion = "".join(
+        f"Did you mean '{each}'? " for each in get_close_matches(name.lower(), candidates, 1)
+    )
+    detail = f"{kind.capitalize()} '{name}' not found. {suggestion}{_REMEDIES[kind]}"
+    return NotFound(detail, code=f"{kind}.not_found", fields={f"scope.{kind}s": detail})

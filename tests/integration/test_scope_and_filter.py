@@ -1,0 +1,134 @@
+"""Every feature that selects hosts or events takes every form of scope, with the same effect.
+
+A feature is a function that applies a scope and returns the hosts that it affected, out of `HOSTS`. It is
+called many times with the same site, so it must undo or replace what it stored. `Site.send` raises `Refusal`.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final
+from uuid import uuid4
+
+import pytest
+
+from runlane.core.errors import Refused
+from runlane.db.connection import Pool
+from runlane.inventory.projects.membership import evaluate_next_chunk
+from runlane.inventory.scopes import resolve_scope
+from runlane_sdk import Scope
+from tests.support.api_harness import ApiHarness, Caller
+
+pytestmark = pytest.mark.integration
+
+SHOP: Final = {"shop.test", "www.shop.test", "pay.shop.test"}
+DEV: Final = {"dev.lab.test", "ci.dev.lab.test"}
+LAB: Final = {"lab.test", "db.lab.test", *DEV}
+RANGE: Final = {"127.0.0.2", "127.0.0.3"}
+HOSTS: Final = SHOP | LAB | RANGE
+DATA: Final = {"db.lab.test", "pay.shop.test"}
+TARGETS: Final = "shop.test,retail\nlab.test\ndev.lab.test,unstable\n127.0.0.2/31"
+
+FORMS: Final[list[tuple[dict[str, list[str]], set[str]]]] = [
+    ({"targets": ["Shop.Test."]}, SHOP),
+    ({"targets": ["{lab}"]}, LAB),
+    ({"targets": ["127.0.0.2/31", "dev.lab.test"]}, RANGE | DEV),
+    ({"hosts": ["WWW.shop.test", "127.0.0.3"]}, {"www.shop.test", "127.0.0.3"}),
+    ({"hosts": ["lab.test"]}, {"lab.test"}),
+    ({"hosts": ["*.dev.lab.test", "127.0.0.0/24"]}, DEV | RANGE),
+    ({"tags": ["retail", "unstable"]}, SHOP | DEV),
+    ({"projects": ["data"]}, DATA),
+    ({"projects": ["{data}"]}, DATA),
+    (
+        {"targets": ["dev.lab.test"], "hosts": ["127.0.0.2"], "tags": ["retail"], "projects": ["data"]},
+        DEV | {"127.0.0.2"} | SHOP | DATA,
+    ),
+]
+"""Scopes with the hosts that they select. Braces stand for IDs."""
+
+MISTAKES: Final[list[tuple[dict[str, list[str]], str]]] = [
+    ({"targets": ["shpo.test"]}, "Did you mean 'shop.test'?"),
+    ({"targets": [str(uuid4())]}, "not found"),
+    ({"targets": ["theirs.test"]}, "not found"),
+    ({"hosts": ["www.shop.tset"]}, "Did you mean 'www.shop.test'?"),
+    ({"hosts": ["https://www.shop.test/"]}, "without scheme and port"),
+    ({"targets": ["shop.test"], "tags": ["retial"]}, "Did you mean 'retail'?"),
+    ({"tags": ["foreign"]}, "not found"),
+    ({"projects": ["Date"]}, "Did you mean 'data'?"),
+]
+"""Scopes that are refused, with a part of the message."""
+
+
+class Refusal(Exception):
+    """An error response, with its body as the message."""
+
+
+@dataclass(frozen=True)
+class Site:
+    """A workspace in which each of `HOSTS` has one web service, with one URL and one finding."""
+
+    api: ApiHarness
+    caller: Caller
+    pool: Pool
+    ids: dict[str, str]
+
+    async def send(self, method: str, path: str, body: object = None, **query: Any) -> Any:
+        response = await self.caller.http.request(method, f"/v1{path}", json=body, params=query)
+        if response.is_client_error:
+            raise Refusal(response.text)
+        return response.raise_for_status().json()
+
+    def fill(self, form: dict[str, list[str]]) -> Scope:
+        return Scope(**{kind: [each.format_map(self.ids) for each in form[kind]] for kind in form})
+
+
+_INSERT_INVENTORY: Final = """
+WITH a AS (
+  INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+  SELECT DISTINCT ON (host) $1::uuid, t.id, host, now(), now() FROM unnest($2::text[]) host
+  JOIN targets t ON t.workspace_id = $1 AND runlane_path(NULL, host) ^@ t.path ORDER BY host, t.path DESC
+  RETURNING id, value
+), s AS (
+  INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+  SELECT $1, id, 80, 'tcp', now(), now() FROM a
+)
+SELECT count(*) FROM a
+"""
+
+
+@pytest.fixture
+async def site(api: ApiHarness, caller: Caller, pool: Pool) -> Site:
+    site = Site(api, caller, pool, {})
+    async with api.caller("theirs") as other:
+        await other.http.post("/v1/targets/import", json={"format": "csv", "text": "theirs.test,foreign"})
+    await site.send("POST", "/targets/import", {"format": "csv", "text": TARGETS})
+    assert await pool.fetchval(_INSERT_INVENTORY, caller.workspace_id, list(HOSTS)) == len(HOSTS)
+    rules = [{"kind": "domain", "value": host} for host in DATA]
+    site.ids["data"] = (await site.send("POST", "/projects", {"name": "data", "rules": rules}))["id"]
+    site.ids["lab"] = await pool.fetchval("SELECT id::text FROM targets WHERE value = 'lab.test'")
+    async with pool.acquire() as conn, conn.transaction():
+        await evaluate_next_chunk(conn)
+    return site
+
+
+async def sql_function(site: Site, scope: Scope) -> set[str]:
+    statement = "SELECT value FROM assets WHERE runlane_in_scope($1, workspace_id, network_id, value)"
+    async with site.pool.acquire() as conn:
+        resolved = await resolve_scope(conn, site.caller.workspace_id, scope)
+        return {row["value"] for row in await conn.fetch(statement, resolved.as_json())}
+
+
+Feature = Callable[[Site, Scope], Awaitable[set[str]]]
+
+FEATURES: Final[list[Feature]] = [
+    sql_function,
+]
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+async def test_feature_takes_every_form_of_scope(site: Site, feature: Feature) -> None:
+    for form, expected in FORMS:
+        assert await feature(site, site.fill(form)) == expected, form
+    for form, message in MISTAKES:
+        with pytest.raises((Refusal, Refused)) as refused:
+            await feature(site, site.fill(form))
+        assert message in str(refused.value), form
