@@ -86,15 +86,22 @@ def planner() -> Mapping[str, str]:
     return {"enable_hashjoin": "off", "enable_mergejoin": "off"}
 
 
+async def populate(pool: Pool, workspace_id: UUID) -> None:
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL enable_hashjoin = on; SET LOCAL enable_nestloop = off")
+        await conn.execute(POPULATE, workspace_id, ROWS)
+        await conn.execute("DISCARD PLANS")
+
+
 @pytest_asyncio.fixture(params=["outdated statistics", "no statistics"])
 async def new(pool: Pool, database: Database, workspace_id: UUID, request: pytest.FixtureRequest) -> UUID:
     """A workspace with `ROWS` rows per table that the planner does not know about."""
     if request.param == "outdated statistics":
-        await pool.execute(POPULATE, workspace_id, ROWS)
+        await populate(pool, workspace_id)
         async with open_connection(database.owner) as owner:
             await owner.execute("ANALYZE")
     new = await insert_workspace(pool, "new", [])
-    await pool.execute(POPULATE, new, ROWS)
+    await populate(pool, new)
     return new
 
 
