@@ -1,17 +1,19 @@
 """Run SQLAlchemy Core statements and raw SQL on an asyncpg connection, and return typed rows.
 
 Every function accepts a Core statement, with keyword arguments for its named `bindparam`s, or a SQL string,
-with positional arguments for `$1`, `$2` and so on. SQLAlchemy only compiles; asyncpg executes the statement,
-decodes the result and raises the errors. The caller owns the transaction.
+with positional arguments for `$1` and `$2` or keyword arguments for `$name`. Use names in SQL that is built
+from fragments. SQLAlchemy only compiles; asyncpg executes the statement, decodes the result and raises the
+errors. The caller owns the transaction.
 
 `None` always means SQL NULL, also in a jsonb column. Use `JSONB.NULL` to store a JSON null.
 """
 
 import dataclasses
+import re
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from types import NoneType, UnionType
 from typing import Any, Final, TypeAlias, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -48,6 +50,7 @@ _DIALECT: Final = PGDialect_asyncpg(  # type: ignore[no-untyped-call]
     use_insertmanyvalues=False,
 )
 _CACHE: Final[LRUCache[Any, Any]] = LRUCache(CACHE_SIZE)
+_PARAMETER: Final = re.compile(r"\$([a-z_]\w*)")
 
 
 def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *tuple[Any, ...]]:
@@ -56,14 +59,15 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
     The compiled SQL is cached, and reused for statements that differ only in their parameter values.
 
     Raises:
-        Defect: An argument does not match any parameter of the statement.
+        Defect: The arguments do not match the parameters. Raw SQL may leave some keywords unused.
     """
     if isinstance(statement, str):
-        if params:
-            raise Defect(
-                f"Raw SQL takes positional arguments, but got the keyword arguments {sorted(params)}."
-            )
-        return (statement, *args)
+        if not params:
+            return (statement, *args)
+        numbered, used = _number_parameters(statement)
+        if args or not used or not params.keys() >= set(used):
+            raise Defect(f"The SQL takes the keywords {used} and no other arguments, not {sorted(params)}.")
+        return (numbered, *(params[name] for name in used))
     if args:
         raise Defect("A SQLAlchemy Core statement takes keyword arguments, but got positional ones.")
     # SQLAlchemy has no public API for cached compilation without an engine. These are the calls that its own
@@ -84,6 +88,12 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
         if values.get(name) is not None:
             values[name] = process(values[name])
     return (sql, *(values[name] for name in names))
+
+
+@lru_cache(CACHE_SIZE)
+def _number_parameters(sql: str) -> tuple[str, list[str]]:
+    names = list(dict.fromkeys(_PARAMETER.findall(sql)))
+    return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", sql), names
 
 
 async def execute(conn: Connection, statement: Query, /, *args: object, **params: object) -> int:

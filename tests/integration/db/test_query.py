@@ -173,6 +173,18 @@ def test_unused_arguments_are_rejected() -> None:
         query.to_sql(IDS, 1)
 
 
+async def test_raw_sql_takes_named_parameters(conn: Connection) -> None:
+    sql = "SELECT $id::int - $id_2::int, $id, $name::text"
+
+    (row,) = await query.fetch_records(conn, sql, name="$id", id_2=2, id=5, unused=0)
+
+    assert tuple(row) == (3, 5, "$id")
+    with pytest.raises(Defect, match="id_2"):
+        query.to_sql(sql, id=1, name="")
+    with pytest.raises(Defect, match="no other arguments"):
+        query.to_sql(sql, 1, id=1, id_2=2, name="")
+
+
 async def test_unexpected_row_count_is_a_defect(conn: Connection) -> None:
     assert await query.fetch_optional(conn, select(samples).limit(0), Sample) is None
     for limit in (0, 2):
