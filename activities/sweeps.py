@@ -135,7 +135,7 @@ class SweepActivities:
             SweepPart.SCHEDULED_WORK: self._enqueue_scheduled,
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
-            SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
+            SweepPart.ADVISORIES: partial(self._each_knowledge_base, knowledge.start_sweeps),
             SweepPart.FEEDS: self._update_feeds,
             SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
         }
@@ -196,7 +196,7 @@ class SweepActivities:
             return await action(conn, found)
 
     async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
-        """Apply `action` to each workspace's knowledge base, using one transaction per workspace."""
+        """Apply `action` to each workspace's advisory store, using one transaction per workspace."""
         return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
 
     async def _update_feeds(self, _cursor: str) -> SweepPartResult:

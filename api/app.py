@@ -11,6 +11,7 @@ from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
 
 from api import openapi, problems
+from api.advisories.routes import router as advisories
 from api.authentication import OPENAPI_PATH, AuthenticationMiddleware
 from api.blackouts.routes import router as blackouts
 from api.connectors.routes import router as connectors
@@ -23,7 +24,6 @@ from api.imports.routes import router as imports
 from api.integrations.routes import router as integrations
 from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
-from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
 from api.members.routes import router as members
 from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
@@ -75,7 +75,7 @@ _ROUTERS: Final = (
     blackouts,
     inventory,
     rescans,
-    knowledge,
+    advisories,
     reports,
     statistics,
     events,

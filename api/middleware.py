@@ -29,7 +29,7 @@ ABANDON_AFTER_S: Final = 1.0
 _HSTS: Final = "max-age=31536000"
 _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
-    "/v1/knowledge/uploads": MAX_DOCUMENT_BYTES,
+    "/v1/advisories/uploads": MAX_DOCUMENT_BYTES,
 }
 _CONSOLE_UPLOAD_LIMITS: Final = {
     f"{names.CONSOLE_PATH}/runs/import": names.MAX_IMPORT_BYTES,

@@ -9,7 +9,7 @@ from api.problems import MEDIA_TYPE, Responses
 from runlane.workspaces.api_keys import Scope
 
 DESCRIPTION: Final = """\
-Runlane scans your attack surface, follows each finding to its fix and runs your background tasks.
+Runlane scans your attack surface and follows each finding to its fix.
 
 Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others
 act on the key's workspace. Errors are RFC 9457 problem documents with a stable `code`.
@@ -18,11 +18,11 @@ act on the key's workspace. Errors are RFC 9457 problem documents with a stable 
 TAGS: Final = {
     "targets": "Domains, addresses and address ranges to scan.",
     "networks": "Internal networks that only their own workers can reach.",
-    "projects": "Sets of assets selected by rules.",
+    "projects": "Sets of hosts selected by rules.",
     "definitions": "Saved scan definitions.",
     "connectors": "Scan tools packaged as container images.",
     "secrets": "Encrypted, write-only values for scan tools.",
-    "runs": "Start, inspect and control scan runs and their steps.",
+    "runs": "Start, inspect and control runs and their steps.",
     "jobs": "Inspect, cancel and rerun jobs, individually or in bulk operations.",
     "schedules": "Start runs on a cron expression or an interval.",
     "pauses": "Temporarily stop dispatching jobs.",
@@ -30,8 +30,8 @@ TAGS: Final = {
     "exclusions": "Domains, hosts, networks and ports that must never be scanned.",
     "blackouts": "Time windows in which scanning is not allowed.",
     "workers": "Inspect, drain and revoke scan workers.",
-    "inventory": "Assets, services, URLs, findings and screenshots found by scans.",
-    "knowledge": "Advisories, their reconciled facts, and the services that they affect.",
+    "inventory": "Hosts, services, URLs, findings and screenshots found by runs.",
+    "advisories": "Advisories, their reconciled facts, and the services that they affect.",
     "statistics": "Time series and summaries for workspaces and targets.",
     "events": "The event log, its lanes and their dead letters.",
     "notifications": "The caller's inbox, notification rules and mutes.",

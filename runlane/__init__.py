@@ -1,1 +1,1 @@
-"""Runlane scans your attack surface, follows each finding to its fix and runs your background tasks."""
+"""Runlane scans your attack surface and follows each finding to its fix."""

@@ -453,7 +453,7 @@ class Settings(BaseSettings):
         description="Highest priority that a work item can reach through aging.",
     )
 
-    # Knowledge pipeline
+    # Advisory pipeline
     llm_url: str = Field(
         "",
         pattern=r"^(https?://[^\s@]+)?$",

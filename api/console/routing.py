@@ -37,7 +37,7 @@ NAVIGATION: Final = {
     ),
     "Advisories": ("/advisories", "/advisories/sources"),
     "Targets": ("/targets", "/projects"),
-    "Scans": ("/runs", "/schedules", "/definitions"),
+    "Runs": ("/runs", "/schedules", "/definitions"),
     "Scope": ("/scope",),
     "Notifications": ("/notifications",),
     "Settings": ("/integrations", "/members", "/members/sessions", "/keys", "/audit"),

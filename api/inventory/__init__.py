@@ -1,1 +1,1 @@
-"""The API for assets, services, URLs, findings and screenshots."""
+"""The API for hosts, services, URLs, findings and screenshots."""

@@ -1,4 +1,4 @@
-"""Routes for assets, services, URLs, findings and screenshots."""
+"""Routes for hosts, services, URLs, findings and screenshots."""
 
 from typing import Annotated
 from uuid import UUID
@@ -8,15 +8,15 @@ from fastapi import BackgroundTasks, Path, Query, Response
 
 from api.dependencies import Access, AppResources, Paging, ReadInventory, WriteInventory
 from api.inventory.schemas import (
-    Asset,
     BulkTriageRequest,
-    DeletedAsset,
+    DeletedHost,
     Finding,
     FindingActivity,
     FindingDetail,
     FindingFilters,
     FindingGroup,
     FindingQuery,
+    Host,
     InventoryQuery,
     ScopeQuery,
     Screenshot,
@@ -44,37 +44,37 @@ router = create_router("inventory")
 InventoryParams = Annotated[InventoryQuery, Query()]
 
 
-@router.get("/assets", responses=problems(NotFound))
-async def list_assets(access: ReadInventory, query: InventoryParams) -> PageOf[Asset]:
+@router.get("/hosts", responses=problems(NotFound))
+async def list_hosts(access: ReadInventory, query: InventoryParams) -> PageOf[Host]:
     """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`."""
     page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Asset].model_validate(page, from_attributes=True)
+    return PageOf[Host].model_validate(page, from_attributes=True)
 
 
-@router.delete("/assets/{asset_id}", responses=problems(NotFound, Conflict))
-async def delete_asset(
+@router.delete("/hosts/{host_id}", responses=problems(NotFound, Conflict))
+async def delete_host(
     access: WriteInventory,
     resources: AppResources,
     background: BackgroundTasks,
-    asset_id: Annotated[UUID, Path(description="The asset's ID.")],
+    host_id: Annotated[UUID, Path(description="The host's ID.")],
     reason: ReasonQuery = None,
-) -> DeletedAsset:
-    """Delete an asset with its services, URLs, screenshots and findings.
+) -> DeletedHost:
+    """Delete a host with its services, URLs, screenshots and findings.
 
-    This fails while its target is being scanned. A later scan can discover the asset again.
+    This fails while its target is being scanned. A later run can discover the host again.
     """
     deleted = await deletion.delete_asset(
-        access.conn, access.workspace_id, asset_id, access.audit_context(reason)
+        access.conn, access.workspace_id, host_id, access.audit_context(reason)
     )
 
     async def delete_images() -> None:
         try:
             await resources.screenshots.discard(deleted.screenshot_keys)
         except Unavailable as error:
-            log.warning("screenshots_left_for_sweep", asset_id=str(asset_id), error=error.detail)
+            log.warning("screenshots_left_for_sweep", host_id=str(host_id), error=error.detail)
 
     background.add_task(delete_images)
-    return DeletedAsset.model_validate(deleted)
+    return DeletedHost.model_validate(deleted)
 
 
 @router.get("/services", responses=problems(NotFound))
@@ -176,7 +176,7 @@ async def triage_finding(
 ) -> TriageResponse:
     """Set a finding's status, severity, assignee or due date, or comment on it.
 
-    Later scans change only the status, and not that of an accepted or false positive finding.
+    Later runs change only the status, and not that of an accepted or false positive finding.
     """
     return await _triage(access, body, [finding_id])
 
@@ -216,7 +216,7 @@ async def download_screenshot(
             stored.object_key, size_bytes=stored.size_bytes, sha256=stored.sha256
         )
     except CorruptObject as error:
-        detail = f"Screenshot '{screenshot_id}' is missing or corrupt. Run the scan again."
+        detail = f"Screenshot '{screenshot_id}' is missing or corrupt. Scan the host again."
         raise Conflict(detail, code="screenshot.unreadable") from error
     # The content is untrusted, so browsers must treat it only as an image.
     headers = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}

@@ -1,4 +1,4 @@
-"""Request and response models for assets, services, URLs, findings and screenshots."""
+"""Request and response models for hosts, services, URLs, findings and screenshots."""
 
 import re
 from dataclasses import replace
@@ -86,10 +86,10 @@ class _Entry(ResponseModel):
     )
     first_seen: datetime
     last_seen: datetime
-    stale_at: datetime | None = Field(description="Set if no scan has confirmed the entry for a long time.")
+    stale_at: datetime | None = Field(description="Set if no run has confirmed the entry for a long time.")
 
 
-class Asset(_Entry):
+class Host(_Entry):
     """A domain name or IP address that belongs to a scan target, such as a discovered subdomain."""
 
     target_id: UUID
@@ -102,21 +102,21 @@ class Asset(_Entry):
     gone_at: datetime | None
 
 
-class _AssetEntry(_Entry):
-    asset_id: UUID
+class _HostEntry(_Entry):
+    host_id: UUID
     target_id: UUID
     host: str
 
 
-class DeletedAsset(ResponseModel):
-    """An asset that has been deleted."""
+class DeletedHost(ResponseModel):
+    """A host that has been deleted."""
 
     id: UUID
     target_id: UUID
     value: str
 
 
-class Service(_AssetEntry):
+class Service(_HostEntry):
     """An open port on a host, and the service that listens on it."""
 
     port: int
@@ -165,7 +165,7 @@ class ServiceDetail(Service):
     advisory_coverage: list[str] = Field([], description="What its products were matched with, in words.")
 
 
-class Url(_AssetEntry):
+class Url(_HostEntry):
     """A URL found by a crawl."""
 
     service_id: UUID | None
@@ -184,8 +184,8 @@ class FindingMatch(ResponseModel):
     reproduction: str | None = None
 
 
-class Finding(_AssetEntry):
-    """A vulnerability or misconfiguration found on an asset."""
+class Finding(_HostEntry):
+    """A vulnerability or misconfiguration found on a host."""
 
     service_id: UUID | None
     tool_id: str | None
@@ -215,10 +215,10 @@ class Finding(_AssetEntry):
     tags: list[str]
     status: FindingStatus
     triage: TriageDecision | None = Field(
-        description="The manual triage decision. Null if a scan set the status."
+        description="The manual triage decision. Null if a run set the status."
     )
-    status_reason: str | None = Field(description="Why the latest scan neither saw it nor proved a fix.")
-    rechecked_at: datetime | None = Field(description="When a scan last looked for it without finding it.")
+    status_reason: str | None = Field(description="Why the latest run neither saw it nor proved a fix.")
+    rechecked_at: datetime | None = Field(description="When a run last looked for it without finding it.")
     unreachable_at: datetime | None
     resolved_at: datetime | None
     closed_at: datetime | None
@@ -276,7 +276,7 @@ class Screenshot(ResponseModel):
     run_id: UUID
     service_id: UUID
     job_id: UUID
-    asset_id: UUID
+    host_id: UUID
     target_id: UUID
     host: str
     url: str
@@ -291,7 +291,7 @@ class ScopeFilters(RequestModel):
 
     target: UUID | None = Field(None, description="Filter by target ID.")
     project: SearchText | None = Field(None, description="Filter by project name or ID.")
-    asset: UUID | None = Field(None, description="Filter by asset ID.")
+    host_id: UUID | None = Field(None, description="Filter by host ID.")
     run: UUID | None = Field(None, description="Filter by the ID of a run that saw the entry.")
     host: Annotated[SearchText, AfterValidator(normalize_host)] | None = Field(
         None, description="Filter by host name or address."
@@ -308,7 +308,7 @@ class ScopeFilters(RequestModel):
     def filters(self) -> InventoryFilter:
         return InventoryFilter(
             self.target,
-            self.asset,
+            self.host_id,
             self.run,
             project=self.project,
             host=self.host,
@@ -325,10 +325,10 @@ class ScopeQuery(ScopeFilters, PageQuery):
 
 
 class InventoryQuery(ScopeQuery):
-    """Filters for assets, services and URLs."""
+    """Filters for hosts, services and URLs."""
 
     gone: bool = Field(
-        False, description="Include entries that later scans no longer found. Implied by `run`."
+        False, description="Include entries that later runs no longer found. Implied by `run`."
     )
 
     @property
@@ -408,7 +408,7 @@ class TriageRequest(RequestModel):
         if "status" in given and self.status is None:
             raise ValueError("The status cannot be null. Omit it to keep it.")
         if self.status is FindingStatus.UNREACHABLE:
-            raise ValueError("Only a scan can set the status unreachable. Use closed.")
+            raise ValueError("Only a run can set the status unreachable. Use closed.")
         if "accepted_until" in given and self.status is not FindingStatus.ACCEPTED:
             raise ValueError("Only an accepted risk can expire. Set the status to accepted.")
         if (self.status or self.severity_override) and not self.reason:

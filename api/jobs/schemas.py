@@ -86,7 +86,7 @@ class BacklogEntry(ResponseModel):
 
 
 class Job(ResponseModel):
-    """One execution of a scan tool against one target, asset or service."""
+    """One execution of a scan tool against one target, host or service."""
 
     id: UUID
     run_id: UUID
@@ -96,7 +96,7 @@ class Job(ResponseModel):
     status: JobStatus
     priority: int
     target_id: UUID | None
-    asset_id: UUID | None
+    host_id: UUID | None
     service_id: UUID | None
     host: str | None = Field(description="Host name, address or network that the job scans.")
     port: int | None = Field(description="Port, if the job scans a single service.")
@@ -225,13 +225,20 @@ class JobQuery(PageQuery):
     )
     retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
     worker: UUID | None = Field(None, description="Only jobs that this scan worker is running or ran last.")
-    asset: UUID | None = Field(None, description="Only jobs that scan this asset or one of its services.")
+    host_id: UUID | None = Field(None, description="Only jobs that scan this host or one of its services.")
     category: Category | None = Field(None, description="Only jobs whose tool has this category.")
 
     @property
     def filters(self) -> JobFilter:
         return JobFilter(
-            self.run, self.step, self.tool, self.status, self.retried, self.worker, self.asset, self.category
+            self.run,
+            self.step,
+            self.tool,
+            self.status,
+            self.retried,
+            self.worker,
+            self.host_id,
+            self.category,
         )
 
 

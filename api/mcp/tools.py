@@ -12,10 +12,10 @@ from uuid import UUID
 import orjson
 from pydantic import BaseModel, Field
 
+from api.advisories.schemas import SearchQuery
 from api.dependencies import Access
 from api.inventory import routes as inventory_routes
 from api.inventory.schemas import Finding, FindingDetail, FindingQuery, InventoryQuery, Service, ServiceDetail
-from api.knowledge.schemas import SearchQuery
 from api.schemas import PageOf, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 from runlane.inventory import queries as inventory
@@ -153,7 +153,7 @@ async def retry_work_item(access: Access, arguments: RetryItemArguments) -> Retr
 
 
 async def list_findings(access: Access, arguments: ListFindingsArguments) -> PageOf[Finding]:
-    """List open vulnerabilities, the riskiest first. Pass the status "any" to include closed ones.
+    """List open findings, the riskiest first. Pass the status "any" to include closed ones.
 
     To keep the list short, long texts are cut off and each finding's `matches` is left empty. Call
     get_finding for the complete finding.
@@ -187,7 +187,7 @@ async def get_service(access: Access, arguments: GetEntryArguments) -> ServiceDe
     return await inventory_routes.get_service(access, arguments.id)
 
 
-async def search_knowledge(access: Access, arguments: SearchQuery) -> SearchResult:
+async def search_advisories(access: Access, arguments: SearchQuery) -> SearchResult:
     """Search the stored security advisories by keywords or by ID.
 
     Searching for an ID such as CVE-2024-7347 also returns an article about it. The article gives the
@@ -215,7 +215,7 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
         retry_work_item,
         is_read_only=False,
     ),
-    AgentTool("Search advisories", Scope.KNOWLEDGE_READ, SearchQuery, SearchResult, search_knowledge),
+    AgentTool("Search advisories", Scope.ADVISORIES_READ, SearchQuery, SearchResult, search_advisories),
     AgentTool("List findings", Scope.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings),
     AgentTool("Show a finding", Scope.INVENTORY_READ, GetEntryArguments, FindingDetail, get_finding),
     AgentTool("List services", Scope.INVENTORY_READ, ListServicesArguments, PageOf[Service], list_services),

@@ -1,1 +1,1 @@
-"""The API for projects, which are named sets of assets selected by rules."""
+"""The API for projects, which are named sets of hosts selected by rules."""

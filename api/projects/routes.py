@@ -1,4 +1,4 @@
-"""Routes for projects, which are named sets of assets selected by rules."""
+"""Routes for projects, which are named sets of hosts selected by rules."""
 
 from typing import Annotated, Final
 from uuid import UUID
@@ -8,7 +8,7 @@ from fastapi import Path, Response
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
-from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetail, ProjectPatch, ProjectRule
+from api.projects.schemas import NewProject, Project, ProjectDetail, ProjectHost, ProjectPatch, ProjectRule
 from api.request_events import emits, response_fields
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
@@ -20,7 +20,7 @@ from runlane.inventory.projects.model import MembershipRule
 
 router = create_router("projects")
 
-_METADATA: Final = response_fields("name", "assets")
+_METADATA: Final = response_fields("name", "hosts")
 
 ProjectId = Annotated[UUID, Path(description="The project's ID.")]
 
@@ -35,9 +35,9 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 @router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))
 @emits(EVENT_CATALOG.asset_group.created, names.project_subject, metadata=_METADATA)
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
-    """Create a project: a set of assets that is defined by rules.
+    """Create a project: a set of hosts that is defined by rules.
 
-    Existing and future assets that match any of its rules are added to it in the background.
+    Existing and future hosts that match any of its rules are added to it in the background.
     """
     rules = _to_rules(body.rules)
     row = await service.create_project(
@@ -48,7 +48,7 @@ async def create_project(access: WriteTargets, body: NewProject, response: Respo
 
 @router.get("/projects/{project_id}", responses=problems(NotFound))
 async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
-    """Get a project with its rules and asset count."""
+    """Get a project with its rules and host count."""
     row = await service.get_project(access.conn, access.workspace_id, project_id)
     return with_etag(response, ProjectDetail.model_validate(row))
 
@@ -76,21 +76,21 @@ async def update_project(
 async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
 ) -> ProjectDetail:
-    """Delete a project. Its assets and runs are kept."""
+    """Delete a project. Its hosts and runs are kept."""
     row = await service.delete_project(
         access.conn, access.workspace_id, project_id, access.audit_context(reason)
     )
     return ProjectDetail.model_validate(row)
 
 
-@router.get("/projects/{project_id}/assets", responses=problems(NotFound))
-async def list_project_assets(
+@router.get("/projects/{project_id}/hosts", responses=problems(NotFound))
+async def list_project_hosts(
     access: ReadTargets, project_id: ProjectId, query: Paging
-) -> PageOf[ProjectAsset]:
-    """List a project's current assets, sorted by `value` or `since`."""
+) -> PageOf[ProjectHost]:
+    """List a project's current hosts, sorted by `value` or `since`."""
     await service.get_project(access.conn, access.workspace_id, project_id)
     page = await service.list_project_assets(access.conn, access.workspace_id, project_id, query.page)
-    return PageOf[ProjectAsset].model_validate(page)
+    return PageOf[ProjectHost].model_validate(page)
 
 
 def _to_rules(rules: list[ProjectRule]) -> list[MembershipRule]:

@@ -13,7 +13,7 @@ ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=10
 
 
 class ProjectRule(RequestModel):
-    """A rule that adds matching assets to the project."""
+    """A rule that adds matching hosts to the project."""
 
     kind: RuleKind
     value: Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
@@ -37,14 +37,14 @@ class ProjectPatch(RequestModel):
 
 
 class NormalizedProjectRule(ResponseModel):
-    """A stored rule that selects assets for a project. It refers to targets by ID."""
+    """A stored rule that selects hosts for a project. It refers to targets by ID."""
 
     kind: RuleKind
     value: str
 
 
 class Project(ResponseModel):
-    """A named set of assets that are selected by rules."""
+    """A named set of hosts that are selected by rules."""
 
     id: UUID
     name: str
@@ -54,14 +54,14 @@ class Project(ResponseModel):
 
 
 class ProjectDetail(Project):
-    """A project with its rules and asset count."""
+    """A project with its rules and host count."""
 
     rules: list[NormalizedProjectRule]
-    assets: int = Field(description="The current number of assets. It lags briefly after a rule change.")
+    hosts: int = Field(description="The current number of hosts. It lags briefly after a rule change.")
 
 
-class ProjectAsset(ResponseModel):
-    """An asset in a project, and the time it was added."""
+class ProjectHost(ResponseModel):
+    """A host in a project, and the time it was added."""
 
     id: UUID
     target_id: UUID

@@ -21,7 +21,7 @@ class NewPlatformRateLimit(ReasonRequest):
 class NewRateLimit(NewPlatformRateLimit):
     """A request to limit the packets or requests per second that scan jobs send in total.
 
-    The limit covers the scans of one target, of one internal network, or of the whole workspace.
+    The limit covers the runs of one target, of one internal network, or of the whole workspace.
     """
 
     target_id: UUID | None = Field(default=None, description="Limit only this target.")

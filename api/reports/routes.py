@@ -58,7 +58,7 @@ async def diff_run(
     run_id: RunId,
     base: Annotated[UUID | None, Query(description="Another run. The older of the two is the base.")] = None,
 ) -> RunDiff:
-    """List the assets, services and findings that changed between this run and the previous scan.
+    """List the hosts, services and findings that changed between this run and the previous run.
 
     Set `base` to compare with a specific run instead.
     """

@@ -16,7 +16,7 @@ class ReportQuery(FindingFilters):
 
 
 class InventoryChange(ResponseModel):
-    """An asset, service or finding that appeared, changed or disappeared."""
+    """A host, service or finding that appeared, changed or disappeared."""
 
     change: ChangeType
     kind: EntryKind
@@ -28,10 +28,10 @@ class InventoryChange(ResponseModel):
 
 
 class RunDiff(ResponseModel):
-    """The changes that a run detected in assets, services and findings."""
+    """The changes that a run detected in hosts, services and findings."""
 
     run_id: UUID
     previous_run_id: UUID | None = Field(
-        description="The requested base, or the previous run on any of the targets. Null for a first scan."
+        description="The requested base, or the previous run on any of the targets. Null for a first run."
     )
     changes: list[InventoryChange]

@@ -1,1 +1,1 @@
-"""Rescans of assets and retests of findings."""
+"""Rescans of hosts and retests of findings."""

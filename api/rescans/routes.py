@@ -1,4 +1,4 @@
-"""Routes that scan one asset or finding again and report the outcome."""
+"""Routes that scan one host or finding again and report the outcome."""
 
 from typing import Annotated
 from uuid import UUID
@@ -15,22 +15,22 @@ from runlane.registry.runs import rescans
 
 router = create_router("inventory")
 
-AssetId = Annotated[UUID, Path(description="The asset's ID.")]
+HostId = Annotated[UUID, Path(description="The host's ID.")]
 FindingId = Annotated[UUID, Path(description="The finding's ID.")]
 
 
-@router.post("/assets/{asset_id}/rescan", status_code=202, responses=problems(NotFound, Conflict))
-async def rescan_asset(access: WriteRuns, asset_id: AssetId) -> RunRef:
-    """Repeat an asset's latest scan for that host alone. If a rescan is unfinished, return that one."""
-    run = await rescans.plan_rescan(access.conn, access.workspace_id, asset_id)
+@router.post("/hosts/{host_id}/rescan", status_code=202, responses=problems(NotFound, Conflict))
+async def rescan_host(access: WriteRuns, host_id: HostId) -> RunRef:
+    """Repeat a host's latest run for that host alone. If a rescan is unfinished, return that one."""
+    run = await rescans.plan_rescan(access.conn, access.workspace_id, host_id)
     run_id, status = await rescans.start_once(access.conn, run, access.audit_context(None))
     return RunRef(run_id=run_id, status=status)
 
 
-@router.get("/assets/{asset_id}/rescan", responses=problems(NotFound))
-async def get_rescan(access: ReadInventory, asset_id: AssetId) -> LatestRescan:
-    """Get what an asset's latest rescan found to have changed, and what it could not check."""
-    rescan = await rescans.get_rescan(access.conn, access.workspace_id, asset_id)
+@router.get("/hosts/{host_id}/rescan", responses=problems(NotFound))
+async def get_rescan(access: ReadInventory, host_id: HostId) -> LatestRescan:
+    """Get what a host's latest rescan found to have changed, and what it could not check."""
+    rescan = await rescans.get_rescan(access.conn, access.workspace_id, host_id)
     return LatestRescan.model_validate({"rescan": rescan})
 
 

@@ -12,7 +12,7 @@ from runlane.registry.runs.rescans import RetestResult
 
 
 class Rescan(ResponseModel):
-    """The outcome of scanning one asset again."""
+    """The outcome of scanning one host again."""
 
     run_id: UUID
     status: RunStatus
@@ -31,7 +31,7 @@ class Retest(ResponseModel):
 
 
 class LatestRescan(ResponseModel):
-    """An asset's latest rescan, or null if it has none."""
+    """A host's latest rescan, or null if it has none."""
 
     rescan: Rescan | None
 

@@ -77,7 +77,7 @@ async def start_run(
     resources: AppResources,
     key: IdempotencyKey = None,
 ) -> RunRef | Response:
-    """Start a scan run.
+    """Start a run.
 
     The run is saved before the response is sent, and the `Location` header has its URL.
     """

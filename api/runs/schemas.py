@@ -28,9 +28,9 @@ from runlane.registry.runs.queries import RunFilter
 
 
 class NewRun(RequestModel):
-    """A request to start a scan. Select what to scan with `targets`, `groups` or `tags`.
+    """A request to start a run. Select what to scan with `targets`, `groups` or `tags`.
 
-    Groups and tags are resolved to targets when the scan starts.
+    Groups and tags are resolved to targets when the run starts.
     """
 
     definition: DefinitionSource
@@ -86,7 +86,7 @@ class Run(ResponseModel):
 
 
 class Step(ResponseModel):
-    """One stage of a scan run, such as a port scan."""
+    """One stage of a run, such as a port scan."""
 
     step_id: str
     name: str

@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 
 class RunStarter:
-    """Starts the Temporal workflows of new scan runs in background tasks."""
+    """Starts the Temporal workflows of new runs in background tasks."""
 
     def __init__(self, client: Client, pool: Pool, limits: DispatchLimits) -> None:
         self._client = client

@@ -78,7 +78,7 @@ class NewSchedule(NewRun):
 
     @property
     def run(self) -> dict[str, object]:
-        """The settings for the scans that this schedule starts, in the form stored in the database."""
+        """The settings for the runs that this schedule starts, in the form stored in the database."""
         return self.model_dump(mode="json", include=_RUN_FIELDS)
 
     @property
@@ -106,7 +106,7 @@ class ScheduleUpdate(RequestModel):
 
     @property
     def run(self) -> dict[str, object]:
-        """The fields of this update that configure the scans, such as `targets` and `priority`."""
+        """The fields of this update that configure the runs, such as `targets` and `priority`."""
         return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
@@ -140,7 +140,7 @@ class ScheduleSpec(ResponseModel):
 
 
 class ScheduledRun(ResponseModel):
-    """The settings of the scan runs that a schedule starts."""
+    """The settings of the runs that a schedule starts."""
 
     definition: str | JsonObject
     targets: list[UUID]
@@ -150,7 +150,7 @@ class ScheduledRun(ResponseModel):
 
 
 class Schedule(ResponseModel):
-    """A schedule that starts a scan run repeatedly."""
+    """A schedule that starts a run repeatedly."""
 
     id: UUID
     name: str

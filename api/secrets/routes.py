@@ -35,7 +35,7 @@ async def set_secret(
 ) -> Secret:
     """Create a secret, such as a credential for a scan tool, or replace its value.
 
-    Scans refer to the secret by name.
+    Runs refer to the secret by name.
     """
     secret = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
     row = await secrets.set_secret(access.conn, secret, resources.keyring, access.audit_context(body.reason))

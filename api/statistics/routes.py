@@ -40,7 +40,7 @@ async def get_statistics(
 
 @router.get("/workspace/summary")
 async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
-    """Get the workspace's counts of current assets, open findings and today's jobs by outcome."""
+    """Get the workspace's counts of current hosts, open findings and today's jobs by outcome."""
     row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
     today = await daily.read_today(access.conn, access.workspace_id, select_metrics(["jobs"]))
     return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)
@@ -48,7 +48,7 @@ async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
 
 @router.get("/targets/{target_id}/summary", responses=problems(NotFound))
 async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
-    """Summarize a target: current assets, open findings and its latest run."""
+    """Summarize a target: current hosts, open findings and its latest run."""
     row = await summaries.get_target_summary(access.conn, access.workspace_id, target_id)
     last_run = LastRun.model_validate(row) if row.run_id else None
     return TargetSummary(**asdict(row), findings=OpenFindings.model_validate(row), last_run=last_run)
@@ -56,5 +56,5 @@ async def get_target_summary(access: ReadInventory, target_id: TargetId) -> Targ
 
 @router.post("/platform/summaries/rebuild")
 async def rebuild_summaries(access: PlatformAdmin) -> RebuildResult:
-    """Recompute the asset and finding counts of all targets in all workspaces, in the background."""
+    """Recompute the host and finding counts of all targets in all workspaces, in the background."""
     return RebuildResult(marked=await summaries.rebuild_all(access.conn))

@@ -45,16 +45,16 @@ class OpenFindings(ResponseModel):
 
 
 class _Summary(ResponseModel):
-    assets: int = Field(description="The number of live assets.")
-    ports: int = Field(description="Open ports of live assets, counted once per address.")
-    services: int = Field(description="Open services of live assets.")
+    hosts: int = Field(description="The number of live hosts.")
+    ports: int = Field(description="Open ports of live hosts, counted once per address.")
+    services: int = Field(description="Open services of live hosts.")
     findings: OpenFindings
     scanned_at: datetime | None = Field(description="The time the last successful run finished.")
     stale_since: datetime | None = Field(description="The time of the oldest change not yet counted.")
 
 
 class LastRun(ResponseModel):
-    """The most recent scan run that included a target."""
+    """The most recent run that included a target."""
 
     run_id: UUID
     name: str = Field(validation_alias="run_name")
@@ -81,6 +81,6 @@ class WorkspaceSummary(_Summary):
 
 
 class RebuildResult(ResponseModel):
-    """The number of targets whose asset and finding counts will be recomputed."""
+    """The number of targets whose host and finding counts will be recomputed."""
 
     marked: int = Field(description="The number of summaries scheduled for a recount.")

@@ -294,7 +294,7 @@ async def upload(request: Request) -> Response:
 async def results(request: Request) -> Response:
     """Store the job outcomes and scan records that a scan worker reports. Idempotent.
 
-    The records are added to the asset inventory later.
+    The records are added to the host inventory later.
     """
     worker, resources = _require_worker(request), get_resources(request)
     return _json(await _stage(resources, worker, await _read_body(request, ResultsBody)))

@@ -61,6 +61,6 @@ class WorkerInvitation(ResponseModel):
 
     key_id: UUID = Field(description="The invitation's API key. Revoke it to withdraw the invitation.")
     token: str = Field(description="Holds the API's address, the authority to trust and the key.")
-    command: str = Field(description="The line to run on the scan host.")
+    command: str = Field(description="The line to run on the worker's machine.")
     expires_at: datetime
     warnings: list[str] = Field(description="Server settings that do not suit a worker on another host.")

@@ -4,7 +4,7 @@ CREATE TABLE tools (
   id text PRIMARY KEY CHECK (id ~ '^[a-z0-9_-]{1,80}$'),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
   category text NOT NULL,
-  fans_out text NOT NULL CHECK (fans_out IN ('targets', 'assets', 'services', 'web_services')),
+  fans_out text NOT NULL CHECK (fans_out IN ('targets', 'hosts', 'services', 'web_services')),
   toolset text NOT NULL,
   shape text NOT NULL CHECK (shape IN ('stream', 'each', 'many')),
   version text NOT NULL,

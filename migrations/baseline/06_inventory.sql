@@ -192,7 +192,7 @@ CREATE TABLE run_observations (
   run_id uuid NOT NULL,
   entry_id uuid NOT NULL,
   asset_id uuid NOT NULL,
-  kind text NOT NULL CHECK (kind IN ('asset', 'service', 'finding')),
+  kind text NOT NULL CHECK (kind IN ('host', 'service', 'finding')),
   is_present boolean NOT NULL,
   attributes jsonb NOT NULL DEFAULT '{}',
   observed_at timestamptz NOT NULL,

@@ -1,4 +1,4 @@
--- The knowledge pipeline: sources, their documents, and the claims and articles derived from them.
+-- The advisory pipeline: sources, their documents, and the claims and articles derived from them.
 
 CREATE TABLE knowledge_settings (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

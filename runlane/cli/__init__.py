@@ -21,6 +21,7 @@ if find_spec("runlane_sdk") is None:  # pyproject.toml explains why installers d
     )
 
 from runlane.cli.commands import (
+    advisories,
     blackouts,
     checks,
     connection,
@@ -35,7 +36,6 @@ from runlane.cli.commands import (
     inventory,
     jobs,
     keys,
-    knowledge,
     lanes,
     local,
     members,
@@ -103,22 +103,22 @@ _COMMANDS: Final[dict[str, typer.Typer | Callable[..., None]]] = {
     "config check": checks.app,
     "config connector": connectors.app,
     "config secret": secrets.app,
-    "policy": _group("Restrict scans with exclusions, blackout windows, rate limits and pauses."),
+    "policy": _group("Restrict runs with exclusions, blackout windows, rate limits and pauses."),
     "policy exclusion": exclusions.app,
     "policy blackout": blackouts.app,
     "policy rate": rates.app,
     "policy pause": pauses.app,
     "finding": findings.app,
     "finding exposure": findings.exposure_app,
-    "asset": inventory.build_app(),
-    "asset summary": statistics.summary,
-    "asset project": projects.app,
+    "host": inventory.build_app(),
+    "host summary": statistics.summary,
+    "host project": projects.app,
     "report": findings.report,
     "alert": _group("Read notifications and events, and send them to chat, email or webhooks."),
     "alert notification": notifications.app,
     "alert integration": integrations.app,
     "alert event": events.app,
-    "knowledge": knowledge.app,
+    "advisory": advisories.app,
     "work": work.app,
     "worker": workers.app,
     "worker verify": tools.verify,
@@ -132,7 +132,7 @@ _COMMANDS: Final[dict[str, typer.Typer | Callable[..., None]]] = {
     "admin permission-group": members.group_app,
     "admin key": keys.key_app,
     "admin lane": lanes.app,
-    "admin dlq": dead_letters.app,
+    "admin dead-letter": dead_letters.app,
     "admin sweep": sweeps.app,
     "admin serve": _group("Run one server process of a deployment."),
     "admin serve api": processes.api,
@@ -172,7 +172,7 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Runlane scans your attack surface, follows each finding to its fix and runs your background tasks."""
+    """Runlane scans your attack surface and follows each finding to its fix."""
 
 
 @cache

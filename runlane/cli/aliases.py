@@ -17,13 +17,11 @@ _SYNONYMS: Final = {
     "stop": ("cancel", "down"),
     "retry": ("rerun", "redrive"),
     "log": ("tail",),
-    "host": ("asset",),
     "port": ("service",),
     "vuln vulnerability vulnerabilities": ("finding",),
     "task": ("work",),
     "user": ("member",),
-    "dead-letter": ("dlq",),
-    "rescan": ("asset rescan",),
+    "rescan": ("host rescan",),
     "retest": ("finding retest",),
 }
 """Words that are not a command of a group stand for the first of these that is."""
@@ -38,7 +36,7 @@ _MAX_SUGGESTIONS: Final = 3
 
 
 def normalize(root: "Command", args: list[str]) -> list[str]:
-    """Rewrite a command line in its documented form, such as `hosts --port 80,443` to `asset list …`."""
+    """Rewrite a command line in its documented form, such as `hosts --port 80,443` to `host list …`."""
     if args[:1] in (["help"], ["version"]):
         args = [*args[1:], f"--{args[0]}"]
     command, path, rest = root, [], list(args)

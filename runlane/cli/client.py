@@ -50,7 +50,7 @@ _SEARCH_LIMIT: Final = 1_000
 
 _UNPAGED: Final = frozenset({"blackouts", "exclusions", "mutes"})
 _UNFILTERED: Final = {
-    "assets": {"gone": "true"},
+    "hosts": {"gone": "true"},
     "services": {"gone": "true"},
     "findings": {"status": "any", "sort": "-created_at"},
 }
@@ -58,9 +58,9 @@ _UNFILTERED: Final = {
 
 _RESOURCES: Final = {
     "blackouts": ("Blackout window", "policy blackout list"),
-    "claims": ("Claim", "knowledge claims"),
+    "claims": ("Claim", "advisory claims"),
     "connectors": ("Connector", "config connector list"),
-    "dead-letters": ("Dead letter", "admin dlq list"),
+    "dead-letters": ("Dead letter", "admin dead-letter list"),
     "definitions": ("Definition", "config definition list"),
     "deliveries": ("Delivery", "alert integration deliveries INTEGRATION"),
     "events": ("Event", "alert event list"),
@@ -76,16 +76,16 @@ _RESOURCES: Final = {
     "operations": ("Operation", "job operation list"),
     "pauses": ("Pause", "policy pause list"),
     "permission-groups": ("Permission group", "admin permission-group list"),
-    "projects": ("Project", "asset project list"),
+    "projects": ("Project", "host project list"),
     "rate-limits": ("Rate limit", "policy rate list"),
     "rules": ("Notification rule", "alert notification rule list"),
-    "screenshots": ("Screenshot", "asset screenshot list"),
+    "screenshots": ("Screenshot", "host screenshot list"),
     "secrets": ("Secret", "config secret list"),
-    "services": ("Service", "asset service list"),
+    "services": ("Service", "host service list"),
     "sessions": ("Session", "admin session list"),
-    "sources": ("Source", "knowledge sources"),
+    "sources": ("Source", "advisory sources"),
     "steps": ("Step", "run show RUN"),
-    "subjects": ("Subject", "knowledge search WORDS"),
+    "subjects": ("Subject", "advisory search WORDS"),
     "work-items": ("Work item", "work list"),
     "workspaces": ("Workspace", "admin workspace list"),
 }
@@ -136,15 +136,15 @@ class ApiClient(RestClient):
             query = {"id_suffix": suffix, **_UNFILTERED.get(collection, {})}
             yield from (row["id"] for row in self.items(path, query, limit=5))
 
-    def resolve_asset(self, text: str) -> str:
-        """Return the ID of the asset given as a host name, address, ID, ID suffix or `@last`."""
+    def resolve_host(self, text: str) -> str:
+        """Return the ID of the host given as a host name, address, ID, ID suffix or `@last`."""
         if "." not in text and ":" not in text:
-            return self.resolve("/v1/assets", text)
-        ids = [str(row["id"]) for row in self.items("/v1/assets", {"host": text, "gone": "true"}, limit=5)]
+            return self.resolve("/v1/hosts", text)
+        ids = [str(row["id"]) for row in self.items("/v1/hosts", {"host": text, "gone": "true"}, limit=5)]
         if not ids:
-            raise _not_found("assets", text, Cause())
+            raise _not_found("hosts", text, Cause())
         if len(ids) > 1:
-            message = f"Asset {text!r} exists in several networks. Specify an ID: {', '.join(ids)}."
+            message = f"Host {text!r} exists in several networks. Specify an ID: {', '.join(ids)}."
             raise CommandError(message, ExitCode.USAGE)
         return ids[0]
 

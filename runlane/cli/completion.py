@@ -12,8 +12,7 @@ if TYPE_CHECKING:
 _MAX_NAMES: Final = 1_000
 _SOURCES: Final = {
     "target": ("/v1/targets", "value"),
-    "asset": ("/v1/assets", "value"),
-    "host": ("/v1/assets", "value"),
+    "host": ("/v1/hosts", "value"),
     **{noun: (f"/v1/{noun}s", "name") for noun in ("definition", "integration", "project", "schedule")},
 }
 """The API list and the field that complete a parameter, by its name."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from runlane.bridge.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
-from runlane.cli.commands.knowledge import add_sources
+from runlane.cli.commands.advisories import add_sources
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
@@ -60,7 +60,7 @@ class DemoResult:
     seconds: float
     """Time from the start request to the end of the run."""
     jobs: dict[str, int]
-    assets: int
+    hosts: int
     services: int
     urls: int
     findings: int
@@ -170,7 +170,7 @@ class _Demo:
             jobs={
                 status: count for status, count in get_field(state, "jobs", dict[str, int]).items() if count
             },
-            assets=len(self.found.assets),
+            hosts=len(self.found.hosts),
             services=len(self.found.services),
             urls=len(self.found.urls),
             findings=len(self.found.findings),
@@ -219,7 +219,7 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     expected = manifest.inventory()
     note(f"Run {result.run_id} {result.status} after {result.seconds} s.")
     note(f"  {'':<12} {'found':>6} {'expected':>9}")
-    for name in ("assets", "services", "web", "urls", "findings", "screenshots"):
+    for name in ("hosts", "services", "web", "urls", "findings", "screenshots"):
         note(f"  {name:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
     note(f"  {'exposures':<12} {len(result.exposures):>6} {len(EXPECTED_EXPOSURES):>9}")
     note(f"Job registry: {', '.join(f'{n} jobs {status}' for status, n in result.jobs.items())}")

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 SECTIONS: Final = {
     "Getting started": ("scan", "demo", "up", "status", "sign-in", "login", "down", "doctor"),
-    "Scans": ("target", "run", "job", "schedule", "config", "policy"),
-    "Results": ("finding", "asset", "report", "alert", "knowledge"),
+    "Runs": ("target", "run", "job", "schedule", "config", "policy"),
+    "Results": ("finding", "host", "report", "alert", "advisory"),
     "Background tasks": ("work",),
     "Operation": ("worker", "admin"),
 }
@@ -31,8 +31,8 @@ admin member invite ana@example.test --group analysts
 admin migrate --check
 admin workspace create acme
 admin serve api
-admin dlq list --status open
-admin dlq redrive --lane integrations
+admin dead-letter list --status open
+admin dead-letter redrive --lane integrations
 admin docs --check
 admin serve gateway
 admin lane pause integrations --reason Maintenance
@@ -51,15 +51,15 @@ alert integration test siem
 alert integration replay siem --since 2026-12-01T00:00Z --state failed
 alert notification mute --target lab.test --minutes 30
 alert notification rule set urgent --severity high
-asset list --target lab.test
-asset show dev.lab.test
-asset rescan dev.lab.test
-asset project create shop --rule domain=shop.lab.test
-asset screenshot download @last page.png
-asset service list --port 22 --product openssh
-asset service show app.lab.test:443
-asset summary lab.test
-asset url list --target lab.test --json
+host list --target lab.test
+host show dev.lab.test
+host rescan dev.lab.test
+host project create shop --rule domain=shop.lab.test
+host screenshot download @last page.png
+host service list --port 22 --product openssh
+host service show app.lab.test:443
+host summary lab.test
+host url list --target lab.test --json
 config definition show domain_discovery
 config check list
 config check try redis-no-auth 127.0.0.1:6379
@@ -87,15 +87,15 @@ job explain @last
 job result @last --output result.ndjson
 job cancel --run @last --step ports --yes
 job operation show @last --wait
-knowledge sync --from feeds/
-knowledge feeds
-knowledge add advisories/ https://vendor.example.test/security.html
-knowledge search request smuggling
-knowledge show CVE-2024-7347
-knowledge pin CVE-2024-7347 severity low --reason 'The module is disabled'
-knowledge bind product 'NGINX OSS' nginx
-knowledge claims --status proposed
-knowledge configure --pack products.yaml
+advisory sync --from feeds/
+advisory feeds
+advisory add advisories/ https://vendor.example.test/security.html
+advisory search request smuggling
+advisory show CVE-2024-7347
+advisory pin CVE-2024-7347 severity low --reason 'The module is disabled'
+advisory bind product 'NGINX OSS' nginx
+advisory claims --status proposed
+advisory configure --pack products.yaml
 login https://runlane.example.test
 policy exclusion create --host printer.lab.test --reason 'Fragile device'
 policy blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test

@@ -4,8 +4,8 @@ from runlane.cli.client import ApiClient, Json, get_field
 from runlane.local.lab.manifest import (
     Inventory,
     LabManifest,
-    asset_key,
     finding_key,
+    host_key,
     screenshot_key,
     service_key,
     url_key,
@@ -24,7 +24,7 @@ def has_browser(client: ApiClient) -> bool:
 
 
 def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name: str = "demo") -> str:
-    """Start a scan of the lab's domain and return the run ID.
+    """Start a run of the lab's domain and return the run ID.
 
     The run includes a screenshot step if the expected results (`manifest`) include screenshots.
     """
@@ -53,8 +53,8 @@ def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
     """Fetch everything that scans have found on the lab."""
     query = {"target": target_id(client, manifest)}
     inventory = Inventory()
-    for asset in client.items("/v1/assets", query):
-        inventory.assets.add(asset_key(str(asset["value"])))
+    for row in client.items("/v1/hosts", query):
+        inventory.hosts.add(host_key(str(row["value"])))
     for service in client.items("/v1/services", query):
         port = get_field(service, "port", int)
         inventory.services.add(service_key(str(service["host"]), port, str(service["protocol"])))

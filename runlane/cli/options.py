@@ -56,7 +56,7 @@ Options = Annotated[
     list[str] | None,
     typer.Option("--set", help="STEP.OPTION=VALUE; use * for all steps. Repeatable."),
 ]
-AssetRef = Annotated[str, typer.Argument(help="Host name, IP address, ID or ID suffix.")]
+HostRef = Annotated[str, typer.Argument(help="Host name, IP address, ID or ID suffix.")]
 JobId = Annotated[str, typer.Argument(help="Job ID, ID suffix or @last.")]
 PlatformFlag = Annotated[
     bool, typer.Option("--platform", help="Apply to all workspaces. Requires a platform key.")
@@ -64,7 +64,7 @@ PlatformFlag = Annotated[
 Toolset = Annotated[str | None, typer.Option("--toolset", help="Apply only to this toolset.")]
 Allow = Annotated[
     list[str] | None,
-    typer.Option("--allow", metavar="CIDR", help="Allow scans of this non-public range. Repeatable."),
+    typer.Option("--allow", metavar="CIDR", help="Allow scanning this non-public range. Repeatable."),
 ]
 
 

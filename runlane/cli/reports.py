@@ -59,7 +59,7 @@ def require_writable(path: Path) -> None:
 def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
     """Download the report of the findings that match the filters in `scope`."""
     query = {**scope, "format": report_format.value}
-    # The server sends nothing until the whole report is built, and a timeout would lose the scan's verdict.
+    # The server sends nothing until the whole report is built, and a timeout would lose the run's verdict.
     with client.streamed("/v1/report", query, idle_timeout_s=600) as response:
         return response.read()
 
@@ -135,7 +135,7 @@ def print_report(report: Json) -> None:
     for heading, rows, columns in (
         ("Services", _group_equal(services, SERVICE_COLUMNS, "host"), SERVICE_COLUMNS),
         ("Findings", _group_equal(_group_upgrades(report), _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
-        ("Changes since the last scan", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
+        ("Changes since the last run", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
     ):
         if rows:
             print(f"\n{heading}")
@@ -158,7 +158,7 @@ def print_report(report: Json) -> None:
             )
         print(*map(escape_controls, get_field(report, "coverage", list[str])), sep="\n")
         if not changes:
-            print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
+            print("No changes since the last run." if diff["previous_run_id"] else "This is the first run.")
     if suppressed := get_field(report, "suppressed", list[Json]):
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
     for warning in get_field(report, "warnings", list[str]):

@@ -1,4 +1,4 @@
-"""Run one scan from start to report, on a running installation or on a temporary local one."""
+"""Follow one run from start to report, on a running installation or on a temporary local one."""
 
 import asyncio
 import fcntl
@@ -41,14 +41,14 @@ from runlane.telemetry.logs import configure
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
-    """Run a scan, print its results and write its report files. SIGINT and SIGTERM cancel the scan.
+    """Start a run, print its results and write its report files. SIGINT and SIGTERM cancel the run.
 
     Raises:
-        CommandError: The scan could not be started or was interrupted.
+        CommandError: The run could not be started or was interrupted.
     """
     result = asyncio.run(until_interrupted(_scan(request, state_dir)))
     if result is None:
-        raise CommandError("The scan was interrupted.", ExitCode.INTERRUPTED)
+        raise CommandError("The run was interrupted.", ExitCode.INTERRUPTED)
     report = as_object(json.loads(result[ReportFormat.JSON]))
     try:
         for path, report_format in request.reports.items():
@@ -99,7 +99,7 @@ def exit_code(report: Json, fail_on: Sequence[str], *, allow_incomplete: bool = 
         note(f"--fail-on cannot tell. {' '.join(doubts)} To accept that, add --allow-incomplete.")
         return ExitCode.RUN_FAILED
     if "exploited" in fail_on and not report["has_exploitation_data"]:
-        note("--fail-on exploited cannot be checked without KEV. Load it with `runlane knowledge sync`.")
+        note("--fail-on exploited cannot be checked without KEV. Load it with `runlane advisory sync`.")
         return ExitCode.RUN_FAILED
     return ExitCode.OK
 
@@ -198,7 +198,7 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
         raise _not_allowed(networks)
     configure("console", "warning")
     with (prepare_folder(state_dir) / "scan.lock").open("w") as lock:
-        # A scan that starts the installation also stops it, so other scans must not share it.
+        # A run that starts the installation also stops it, so other runs must not share it.
         await _acquire(lock)
         if profile := _running_profile(state_dir):
             lock.close()
@@ -216,7 +216,7 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
             try:
                 yield platform.profile
             finally:
-                note("Stopping Runlane. The results are kept for the next scan and for `runlane up`.")
+                note("Stopping Runlane. The results are kept for the next run and for `runlane up`.")
 
 
 async def _acquire(lock: TextIO) -> None:
@@ -227,7 +227,7 @@ async def _acquire(lock: TextIO) -> None:
             return
         if not is_waiting:
             is_waiting = True
-            note("Waiting for another scan to finish. To scan in parallel, start Runlane with `runlane up`.")
+            note("Waiting for another run to finish. To scan in parallel, start Runlane with `runlane up`.")
         await asyncio.sleep(POLL_S)
 
 

@@ -122,7 +122,7 @@ def parse_request(  # One argument per option of the command.
     if shared:
         config.setdefault("*", {}).update(shared)
     if any(each.port or each.start_url for each in endpoints):
-        note("A URL or HOST:PORT selects the whole host. To narrow the scan, use --ports and --exact.")
+        note("A URL or HOST:PORT selects the whole host. To narrow the run, use --ports and --exact.")
     for path in reports:
         require_writable(path)
     return ScanRequest(

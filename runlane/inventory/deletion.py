@@ -18,7 +18,7 @@ from runlane.db.tables import asset_services, assets, screenshots
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.inventory.targets.service import lock_idle_target
 
-_HINT: Final = "List assets with `runlane asset list`."
+_HINT: Final = "List hosts with `runlane host list`."
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +38,12 @@ async def delete_asset(
     `screenshots` sweep deletes them.
 
     Raises:
-        NotFound: `asset.not_found`.
+        NotFound: `host.not_found`.
         Conflict: `target.busy`, an unfinished run includes a target that contains the asset.
     """
     key = {"workspace_id": workspace_id, "id": asset_id}
     found = await query.fetch_value(conn, select(assets.c.target_id).filter_by(**key))
-    target_id = require_found(found, "asset", asset_id, _HINT)
+    target_id = require_found(found, "host", asset_id, _HINT)
     await locks.lock_inventory(conn, [target_id])  # Before the target's row, as in a merge.
     for containing_id in await list_asset_targets(conn, workspace_id, asset_id):
         await lock_idle_target(conn, workspace_id, containing_id)
@@ -52,7 +52,7 @@ async def delete_asset(
         conn, images.where(screenshots.c.workspace_id == workspace_id, asset_services.c.asset_id == asset_id)
     )
     deleted = await query.fetch_value(conn, delete(assets).filter_by(**key).returning(assets.c.value))
-    value = require_found(deleted, "asset", asset_id, _HINT)
+    value = require_found(deleted, "host", asset_id, _HINT)
     event = envelope(
         EVENT_CATALOG.asset.deleted,
         AssetDeleted(asset_id=asset_id, target_id=target_id, value=value, reason=audit.clean_reason),

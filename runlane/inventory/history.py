@@ -30,13 +30,13 @@ MAX_CHANGES: Final = 150_000
 
 
 class EntryKind(StrEnum):
-    ASSET = "asset"
+    HOST = "host"
     SERVICE = "service"
     FINDING = "finding"
 
 
 class ChangeType(StrEnum):
-    """The way in which an asset, service or finding changed between scans.
+    """The way in which a host, service or finding changed between scans.
 
     The change is `gone` as soon as one scan no longer finds the item. The inventory itself is more cautious:
     it lists the item as present until two scans in a row have not found it.
@@ -72,7 +72,7 @@ _RECORD_SEEN: Final = """
 INSERT INTO run_observations AS o (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
                                    observed_at)
 SELECT DISTINCT ON (run_id, entry_id)
-  workspace_id, run_id, entry_id, asset_id, CASE WHEN entry_id = asset_id THEN 'asset' ELSE $7 END, true,
+  workspace_id, run_id, entry_id, asset_id, CASE WHEN entry_id = asset_id THEN 'host' ELSE $7 END, true,
   attributes, observed_at
 FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[], $6::jsonb[])
   AS r (workspace_id, run_id, observed_at, entry_id, asset_id, attributes)
@@ -97,7 +97,7 @@ CROSS JOIN LATERAL (
     AND (missed > 0 OR gone_at IS NOT NULL)
 ) a
 CROSS JOIN LATERAL (
-  SELECT a.id, 'asset' AS kind WHERE a.is_missing
+  SELECT a.id, 'host' AS kind WHERE a.is_missing
   UNION ALL
   SELECT s.id, 'service' FROM asset_services s
   WHERE s.workspace_id = job.workspace_id AND {of_asset_sql("s", "a.id")}
@@ -121,7 +121,7 @@ async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, S
     for asset_id, job, record in seen:
         addresses = sorted(record.addresses)
         rows.append(_row(job, asset_id, asset_id, {"addresses": addresses} if addresses else {}))
-    await conn.execute(_RECORD_SEEN, *columns(rows), EntryKind.ASSET)
+    await conn.execute(_RECORD_SEEN, *columns(rows), EntryKind.HOST)
 
 
 async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:

@@ -240,7 +240,7 @@ async def copy_shared_scans(conn: Connection, jobs: Sequence[MergeJob]) -> Async
     by_id = {job.job_id: job for job in jobs}
     for job_id, assets in Counter(row["job_id"] for row in rows).items():
         if assets * len(by_id[job_id].records) > MAX_COPIED_RECORDS:
-            raise ValueError(f"Job {job_id} found too many ports to store them for {assets} more assets.")
+            raise ValueError(f"Job {job_id} found too many ports to store them for {assets} more hosts.")
     for start in range(0, len(rows), CHUNK_SIZE):
         copies = []
         for job_id, asset_id, target_id, host in rows[start : start + CHUNK_SIZE]:

@@ -141,7 +141,7 @@ class AssetRow(_EntryRow):
 
 @dataclass(frozen=True, slots=True)
 class ServiceRow(_EntryRow):
-    asset_id: UUID
+    host_id: UUID
     host: str
     port: int
     protocol: str
@@ -171,7 +171,7 @@ class ServiceDetails(ServiceRow):
 
 @dataclass(frozen=True, slots=True)
 class UrlRow(_EntryRow):
-    asset_id: UUID
+    host_id: UUID
     host: str
     service_id: UUID | None
     url: str
@@ -183,7 +183,7 @@ class UrlRow(_EntryRow):
 
 @dataclass(frozen=True, slots=True)
 class FindingRow(_EntryRow):
-    asset_id: UUID
+    host_id: UUID
     host: str
     service_id: UUID | None
     tool_id: str | None
@@ -240,7 +240,7 @@ class ScreenshotRow:
     run_id: UUID
     service_id: UUID
     job_id: UUID
-    asset_id: UUID
+    host_id: UUID
     target_id: UUID
     host: str
     url: str
@@ -369,7 +369,7 @@ async def require_known_names(conn: Connection, workspace_id: UUID, filters: Inv
     """Raise `NotFound` for a mistyped project or assignee, which would seem to have no findings."""
     if filters.project is not None:
         found = await query.fetch_value(conn, select_project(workspace_id, filters.project))
-        require_found(found, "project", filters.project, "See `runlane asset project list`.")
+        require_found(found, "project", filters.project, "See `runlane host project list`.")
     if filters.assignee and filters.assignee != UNASSIGNED:
         found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
         require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
@@ -409,7 +409,7 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
         asset_services, ServiceDetails, technologies=_technologies(), response=response
     ).where(asset_services.c.id == service_id, *_conditions(asset_services, workspace_id, InventoryFilter()))
     row = await query.fetch_optional(conn, statement, ServiceDetails)
-    return require_found(row, "service", service_id, "See `runlane asset service list`.")
+    return require_found(row, "service", service_id, "See `runlane host service list`.")
 
 
 async def list_screenshots(
@@ -417,7 +417,7 @@ async def list_screenshots(
 ) -> Page[ScreenshotRow]:
     await require_known_names(conn, workspace_id, filters)
     columns = query.columns(
-        screenshots, ScreenshotRow, asset_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
+        screenshots, ScreenshotRow, host_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
     )
     statement = (
         select(*columns)
@@ -438,7 +438,14 @@ async def get_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UU
 
 
 def _select_with_asset(table: FromClause, row_type: type, **computed: ColumnElement[Any]) -> Statement:
-    columns = query.columns(table, row_type, host=assets.c.value, target_id=assets.c.target_id, **computed)
+    columns = query.columns(
+        table,
+        row_type,
+        host_id=table.c.asset_id,
+        host=assets.c.value,
+        target_id=assets.c.target_id,
+        **computed,
+    )
     return select(*columns).join_from(table, assets, _references(table, "asset_id", assets))
 
 

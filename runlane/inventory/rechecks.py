@@ -224,7 +224,7 @@ def _judge(finding: _Finding, job: MergeJob, coverage: CheckCoverage | None) -> 
         and not (finding.url or "").startswith(tuple(inconclusive_urls(job.coverage)))
     )
     if not is_negative:
-        reason = job.error or "The latest scan did not repeat the check, or got no recognizable response."
+        reason = job.error or "The latest run did not repeat the check, or got no recognizable response."
     elif (difference := _compare(finding, job, coverage)) is None:
         return _Recheck(FindingStatus.RESOLVED)
     else:
@@ -239,7 +239,7 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     if finding.url and _is_external(job) and not coverage.witness.keys() - {"protocol"}:
         return "no web probe of this run saw the site before the tool ran"
     if not finding.witness:
-        return "the scan that found it could not identify it" if coverage.witness else None
+        return "the run that found it could not identify it" if coverage.witness else None
     for name, before in finding.witness.items():
         is_relevant = not name.startswith("/") or (finding.url and finding.path.startswith(name))
         if is_relevant and (now := coverage.witness.get(name, "not seen")) != before:

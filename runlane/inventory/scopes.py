@@ -36,7 +36,7 @@ _NAMES: Final = {
 }
 _REMEDIES: Final = {
     "target": "List targets with `runlane target list`.",
-    "project": "List projects with `runlane asset project list`.",
+    "project": "List projects with `runlane host project list`.",
     "tag": "No target has it. Add it with `runlane target tag`.",
     "host": "Scan the target that contains it, or add it with `runlane target create`.",
 }

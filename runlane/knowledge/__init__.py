@@ -1,4 +1,4 @@
-"""The knowledge pipeline, which extracts facts from security advisories and finds vulnerable services.
+"""The advisory pipeline, which extracts facts from security advisories and finds vulnerable services.
 
 `handlers` is the entry point. It parses documents in handler processes, using `readers`, `renderers` and
 `extraction`. The queue worker stores the results through `ingestion`, `claims`, `truth`, `patches`, `wiki`

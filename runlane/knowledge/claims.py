@@ -136,7 +136,7 @@ async def activate(
         is_withdrawn=doc.is_withdrawn,
     )
     event = envelope(
-        EVENT_CATALOG.knowledge.committed,
+        EVENT_CATALOG.advisory.committed,
         payload,
         workspace_id=session.workspace_id,
         subject=f"source/{source.id}",

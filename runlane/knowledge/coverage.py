@@ -66,10 +66,10 @@ async def describe_data(conn: Connection) -> str:
             failure = " (the last update failed)" if feed.status == "failed" else ""
             ages[feed.name] = f"{FEEDS[feed.name].title} {age}{failure}"
     if not ages:
-        return "Versions were not checked against public advisories. Load them with `runlane knowledge sync`."
+        return "Versions were not checked against public advisories. Load them with `runlane advisory sync`."
     text = f"Age of the advisory data: {', '.join(ages.values())}."
     if missing := [feed.title for name, feed in FEEDS.items() if feed.url and name not in ages]:
-        text += f" Not loaded: {', '.join(missing)}. Run `runlane knowledge sync`."
+        text += f" Not loaded: {', '.join(missing)}. Run `runlane advisory sync`."
     return text
 
 

@@ -1,4 +1,4 @@
-"""Storage of the knowledge base's sources (files and URLs) and of the documents read from them."""
+"""Storage of the advisory store's sources (files and URLs) and of the documents read from them."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -59,18 +59,18 @@ async def get_document(session: Session, ref: object) -> Document:
 
 
 async def get_source_document(session: Session, source_ref: object, doc_ref: object = None) -> Document:
-    """Return a stored version of a knowledge base file or URL, by default the latest.
+    """Return a stored version of an advisory store file or URL, by default the latest.
 
     Raises:
         NotFound: The source or document does not exist.
-        Conflict: Nothing has been downloaded yet (`knowledge.no_document`).
+        Conflict: Nothing has been downloaded yet (`advisory.no_document`).
     """
     source = await get_source(session, source_ref)
     if source.doc_id is None:
         raise Conflict(
             f"No content is stored for {source.uri}. If its download is still pending, try again later. "
-            "Otherwise, add it again with `runlane knowledge add`.",
-            code="knowledge.no_document",
+            "Otherwise, add it again with `runlane advisory add`.",
+            code="advisory.no_document",
         )
     return await session.get(
         docs, Document, "document", doc_ref or source.doc_id, docs.c.source_id == source.id
@@ -80,7 +80,7 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
     """Return the other files and URLs that are ignored because they duplicate the source `source_id`.
 
-    A duplicate has identical content, or is another version of the same advisory. The knowledge base uses
+    A duplicate has identical content, or is another version of the same advisory. The advisory store uses
     only one copy of each.
     """
     own = docs.alias()
@@ -108,7 +108,7 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Record that a file or URL was submitted to the knowledge base again.
+    """Record that a file or URL was submitted to the advisory store again.
 
     Errors from its earlier submissions are no longer shown in its status. `values` has any other columns to
     update in its row.

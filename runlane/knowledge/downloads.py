@@ -23,7 +23,7 @@ from runlane_sdk.errors import PermanentError, TransientError
 DOWNLOAD_TIMEOUT_S: Final = 120.0
 MAX_REDIRECTS: Final = 5
 
-_CODE: Final = "knowledge.http"
+_CODE: Final = "advisory.http"
 _NETWORK_ERRORS: Final = (
     httpx2.TransportError,
     httpcore2.NetworkError,
@@ -108,5 +108,5 @@ async def open_url(
                         return
                     url = urldefrag(urljoin(url, response.headers["location"])).url
     except (ForbiddenEndpoint, DeliveryRejected) as error:
-        raise PermanentError(f"Downloading this URL is not allowed. {error}", code="knowledge.uri") from None
+        raise PermanentError(f"Downloading this URL is not allowed. {error}", code="advisory.uri") from None
     raise PermanentError(f"The server redirected more than {MAX_REDIRECTS} times.", code=_CODE)

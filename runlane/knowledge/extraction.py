@@ -230,7 +230,7 @@ class _ProseReader:
         return (
             None
             if is_known
-            else f"the version follows {word[1]!r}, which is not a product listed in the knowledge pack"
+            else f"the version follows {word[1]!r}, which is not a product listed in the advisory pack"
         )
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:

@@ -1,4 +1,4 @@
-"""The work queue handlers that download and parse security advisories for the knowledge base.
+"""The work queue handlers that download and parse security advisories for the advisory store.
 
 Advisories are untrusted input, so the handlers run in child processes that have no credentials. A handler
 cannot write to the database itself, so its last step is to ask the queue worker (its parent process) to save
@@ -68,14 +68,14 @@ async def _ask(context: HandlerContext[Any], question: Question) -> str:
     context.use(model_calls=1, prompt_tokens=answer.prompt_tokens, completion_tokens=answer.completion_tokens)
     if answer.choice is None:
         raise TransientError(
-            "The language model's answer does not match the requested JSON schema.", code="knowledge.model"
+            "The language model's answer does not match the requested JSON schema.", code="advisory.model"
         )
     return answer.choice
 
 
 @handler(kinds.INGEST_SOURCE_STUB)
 async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> None:
-    """Add a file or URL to the knowledge base and store its content, downloading it if necessary."""
+    """Add a file or URL to the advisory store and store its content, downloading it if necessary."""
     context.commit(ops.RECEIVE, await context.call(ops.FETCH, context.item.payload))
 
 
@@ -178,7 +178,7 @@ async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> 
 
 @handler(kinds.VALIDATE_RESOLUTION_PATCHES)
 async def validate_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
-    """Validate an analyst's patches to the knowledge base."""
+    """Validate an analyst's patches to the advisory store."""
     context.commit(ops.VALIDATE_PATCHES, context.item.payload)
 
 

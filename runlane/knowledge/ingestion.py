@@ -1,4 +1,4 @@
-"""The database operations for each stage of adding a document to the knowledge base.
+"""The database operations for each stage of adding a document to the advisory store.
 
 They are listed in the order in which they run, from receiving the document to storing its claims.
 """
@@ -25,7 +25,7 @@ from runlane.work import kinds, payloads
 
 
 async def receive(session: Session, received: ops.Received) -> None:
-    """Store a document that was uploaded or downloaded to the knowledge base, and queue its processing.
+    """Store a document that was uploaded or downloaded to the advisory store, and queue its processing.
 
     If the same content was processed before, it is only marked as recently seen. This keeps the facts that
     were extracted from it from being flagged as outdated.
@@ -105,7 +105,7 @@ def require_processable(doc: Document) -> None:
             f"The document of source {doc.source_id} cannot be processed further, because it was skipped, "
             "was withdrawn or has not been read yet. Check the source's status."
         )
-        raise Conflict(detail, code="knowledge.not_ingested")
+        raise Conflict(detail, code="advisory.not_ingested")
 
 
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
@@ -246,7 +246,7 @@ async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> N
             f"Extraction result {artifact.id} has not been validated. Run a validate_artifacts work item "
             "first."
         )
-        raise Conflict(detail, code="knowledge.not_validated")
+        raise Conflict(detail, code="advisory.not_validated")
     if artifact.status is ArtifactStatus.COMMITTED:
         return
     await session.advance(artifact, ArtifactStatus.COMMITTED)

@@ -95,7 +95,7 @@ async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Ques
     against the budget too.
 
     Raises:
-        PermanentError: `knowledge.budget`. See `complete` for the other errors.
+        PermanentError: `advisory.budget`. See `complete` for the other errors.
     """
 
     async def charge(tokens: int, *conditions: query.Condition) -> bool:
@@ -110,7 +110,7 @@ async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Ques
     if not await charge(estimate, limit >= TOKENS_USED_TODAY + estimate):
         raise PermanentError(
             "Today's token budget for the language model is spent. Process the document again tomorrow "
-            "(UTC), or raise the budget with `runlane knowledge configure --daily-tokens`.",
+            "(UTC), or raise the budget with `runlane advisory configure --daily-tokens`.",
             code=BUDGET_EXCEEDED,
         )
     try:

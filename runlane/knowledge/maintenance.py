@@ -1,4 +1,4 @@
-"""Maintenance of the knowledge base: flagging stale facts, deleting old data and reprocessing documents.
+"""Maintenance of the advisory store: flagging stale facts, deleting old data and reprocessing documents.
 
 Source: work queue specification, "Maintenance".
 """
@@ -34,7 +34,7 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Flag stale facts in the knowledge base: those that no document has confirmed for a long time.
+    """Flag stale facts in the advisory store: those that no document has confirmed for a long time.
 
     Each call checks one page of facts and queues a work item for the next. After the last page, documents
     from URLs are downloaded again, and old unused documents and intermediate results are deleted. Stale facts
@@ -82,14 +82,14 @@ async def request_sweep(session: Session) -> UUID:
 
 
 async def request_reprocessing(session: Session) -> UUID:
-    """Start reprocessing all documents in the knowledge base, and return the ID of the first work item."""
+    """Start reprocessing all documents in the advisory store, and return the ID of the first work item."""
     job_id = await session.stage(ArtifactType.REPROCESS_JOB, {"after": UUID(int=0)})
     job = payloads.ReprocessJob(reprocess_job_id=str(job_id))
     return (await session.enqueue(kinds.EXECUTE_REPROCESS_JOB, [job]))[0]
 
 
 async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
-    """Queue the next page of knowledge base documents to be processed again.
+    """Queue the next page of advisory store documents to be processed again.
 
     Until a document has been reprocessed successfully, its earlier results stay in use.
     """

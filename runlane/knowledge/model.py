@@ -1,4 +1,4 @@
-"""The types and limits that are shared by the stages of the knowledge pipeline."""
+"""The types and limits that are shared by the stages of the advisory pipeline."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -34,7 +34,7 @@ EXPLOITATION: Final = "exploitation"
 class MalformedDocument(PermanentError):
     """An error for a document that cannot be read or exceeds a limit. Other documents are not affected."""
 
-    default_code = "knowledge.malformed"
+    default_code = "advisory.malformed"
 
 
 class DocumentFormat(StrEnum):
@@ -53,7 +53,7 @@ class DocumentFormat(StrEnum):
 
 
 class IngestMode(StrEnum):
-    """How much processing a knowledge base document gets.
+    """How much processing an advisory store document gets.
 
     `skip` ignores the document, and `metadata` reads only its title and dates. `retrieval` also makes the
     document searchable. `graph` does all of that and extracts facts, such as affected versions.
@@ -88,7 +88,7 @@ class SourceRank(StrEnum):
 
 
 class SourceStatus(StrEnum):
-    """The outcome of the latest attempt to process a file or URL for the knowledge base."""
+    """The outcome of the latest attempt to process a file or URL for the advisory store."""
 
     PROCESSING = "processing"
     INGESTED = "ingested"

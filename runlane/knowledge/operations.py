@@ -1,4 +1,4 @@
-"""The operations that the queue worker runs for knowledge base handlers, such as loading a document.
+"""The operations that the queue worker runs for advisory store handlers, such as loading a document.
 
 The handlers cannot run these themselves, because they are in child processes without database access.
 `runlane.knowledge.worker` registers the implementations.
@@ -144,36 +144,36 @@ class Verdict:
     error: str | None
 
 
-BUDGET_EXCEEDED: Final = "knowledge.budget"
+BUDGET_EXCEEDED: Final = "advisory.budget"
 
-FETCH: Final = Function("knowledge.fetch", payloads.SourceStub, Received)
-LOAD_SOURCE: Final = Function("knowledge.load_source", payloads.Source, LoadedDocument)
-LOAD_DOCUMENT: Final = Function("knowledge.load_document", payloads.Document, LoadedDocument)
-LOAD_REVISION: Final = Function("knowledge.load_revision", payloads.Revision, LoadedRevision)
-LOAD_NODE: Final = Function("knowledge.load_node", payloads.PlannedNode, LoadedNode)
-LOAD_BUNDLE: Final = Function("knowledge.load_bundle", payloads.ArtifactBundle, LoadedBundle)
-LOAD_CONFLICT: Final = Function("knowledge.load_conflict", payloads.ClaimSet, Conflict)
-ASK_MODEL: Final = Function("knowledge.ask_model", Question, Answer)
+FETCH: Final = Function("advisory.fetch", payloads.SourceStub, Received)
+LOAD_SOURCE: Final = Function("advisory.load_source", payloads.Source, LoadedDocument)
+LOAD_DOCUMENT: Final = Function("advisory.load_document", payloads.Document, LoadedDocument)
+LOAD_REVISION: Final = Function("advisory.load_revision", payloads.Revision, LoadedRevision)
+LOAD_NODE: Final = Function("advisory.load_node", payloads.PlannedNode, LoadedNode)
+LOAD_BUNDLE: Final = Function("advisory.load_bundle", payloads.ArtifactBundle, LoadedBundle)
+LOAD_CONFLICT: Final = Function("advisory.load_conflict", payloads.ClaimSet, Conflict)
+ASK_MODEL: Final = Function("advisory.ask_model", Question, Answer)
 
-RECEIVE: Final = Writer("knowledge.receive", Received)
-SAVE_TRIAGE: Final = Writer("knowledge.save_triage", Triage)
-UPGRADE_MODE: Final = Writer("knowledge.upgrade_mode", payloads.ModeUpgrade)
-SAVE_REVISION: Final = Writer("knowledge.save_revision", Rendering)
-SAVE_PLAN: Final = Writer("knowledge.save_plan", Plan)
-STAGE_BUNDLE: Final = Writer("knowledge.stage_bundle", NewBundle)
-MARK_VALID: Final = Writer("knowledge.mark_valid", ValidBundle)
-COMMIT_BUNDLE: Final = Writer("knowledge.commit_bundle", payloads.ArtifactBundle)
-VALIDATE_PATCHES: Final = Writer("knowledge.validate_patches", payloads.ResolutionPatches)
-COMMIT_PATCHES: Final = Writer("knowledge.commit_patches", payloads.ResolutionPatches)
-DETECT_CONFLICTS: Final = Writer("knowledge.detect_conflicts", payloads.OutboxEvents)
-SAVE_RESOLUTION: Final = Writer("knowledge.save_resolution", Verdict)
-COMMIT_RESOLUTION: Final = Writer("knowledge.commit_resolution", payloads.ResolvedSlot)
-RECOMPUTE: Final = Writer("knowledge.recompute", payloads.StaleSlots)
-SWEEP_FRESHNESS: Final = Writer("knowledge.sweep_freshness", payloads.WholeWorkspace)
-REPROCESS: Final = Writer("knowledge.reprocess", payloads.ReprocessJob)
-RECONCILE_WIKI: Final = Writer("knowledge.reconcile_wiki", payloads.WikiGrant)
+RECEIVE: Final = Writer("advisory.receive", Received)
+SAVE_TRIAGE: Final = Writer("advisory.save_triage", Triage)
+UPGRADE_MODE: Final = Writer("advisory.upgrade_mode", payloads.ModeUpgrade)
+SAVE_REVISION: Final = Writer("advisory.save_revision", Rendering)
+SAVE_PLAN: Final = Writer("advisory.save_plan", Plan)
+STAGE_BUNDLE: Final = Writer("advisory.stage_bundle", NewBundle)
+MARK_VALID: Final = Writer("advisory.mark_valid", ValidBundle)
+COMMIT_BUNDLE: Final = Writer("advisory.commit_bundle", payloads.ArtifactBundle)
+VALIDATE_PATCHES: Final = Writer("advisory.validate_patches", payloads.ResolutionPatches)
+COMMIT_PATCHES: Final = Writer("advisory.commit_patches", payloads.ResolutionPatches)
+DETECT_CONFLICTS: Final = Writer("advisory.detect_conflicts", payloads.OutboxEvents)
+SAVE_RESOLUTION: Final = Writer("advisory.save_resolution", Verdict)
+COMMIT_RESOLUTION: Final = Writer("advisory.commit_resolution", payloads.ResolvedSlot)
+RECOMPUTE: Final = Writer("advisory.recompute", payloads.StaleSlots)
+SWEEP_FRESHNESS: Final = Writer("advisory.sweep_freshness", payloads.WholeWorkspace)
+REPROCESS: Final = Writer("advisory.reprocess", payloads.ReprocessJob)
+RECONCILE_WIKI: Final = Writer("advisory.reconcile_wiki", payloads.WikiGrant)
 
-OPEN_FEED: Final = Function("knowledge.open_feed", payloads.FeedSync, FeedFiles)
-STAGE_RECORDS: Final = Function("knowledge.stage_records", Batch, type(None))
-ACTIVATE_FEED: Final = Function("knowledge.activate_feed", payloads.FeedSync, type(None))
-FINISH_FEED: Final = Writer("knowledge.finish_feed", payloads.FeedSync)
+OPEN_FEED: Final = Function("advisory.open_feed", payloads.FeedSync, FeedFiles)
+STAGE_RECORDS: Final = Function("advisory.stage_records", Batch, type(None))
+ACTIVATE_FEED: Final = Function("advisory.activate_feed", payloads.FeedSync, type(None))
+FINISH_FEED: Final = Writer("advisory.finish_feed", payloads.FeedSync)

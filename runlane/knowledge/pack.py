@@ -264,7 +264,7 @@ def load_pack(text: str | None = None) -> Pack:
     A pack with `extends: security` adds to the built-in one. Patterns are not compiled; see `check_pack`.
 
     Raises:
-        Invalid: The pack is not valid (`knowledge.pack`).
+        Invalid: The pack is not valid (`advisory.pack`).
     """
     return _parse_pack(text)
 
@@ -273,7 +273,7 @@ async def check_pack(text: str) -> None:
     """Validate a new pack and compile its patterns, in a child process.
 
     Raises:
-        Invalid: The pack is not valid, or is too costly to compile (`knowledge.pack`).
+        Invalid: The pack is not valid, or is too costly to compile (`advisory.pack`).
     """
     try:
         await run_in_child(partial(_parse_pack, text, _COMPILE), cpu_limit_s=COMPILE_CPU_LIMIT_S)
@@ -281,7 +281,7 @@ async def check_pack(text: str) -> None:
         detail = (
             f"Compiling the pack's patterns needs {error}. Use fewer patterns or narrower character ranges."
         )
-        raise Invalid(detail, code="knowledge.pack") from error
+        raise Invalid(detail, code="advisory.pack") from error
 
 
 def _parse_pack(text: str | None, context: str | None = None) -> Pack:
@@ -290,15 +290,15 @@ def _parse_pack(text: str | None, context: str | None = None) -> Pack:
         document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
         if fields := dict(find_unstorable(document)):
             raise Invalid(
-                "The knowledge pack contains values that the database cannot "
+                "The advisory pack contains values that the database cannot "
                 "store. Correct the listed fields.",
-                code="knowledge.pack",
+                code="advisory.pack",
                 fields=fields,
             )
         if (base := document.pop("extends", None)) not in (None, "security"):
             raise Invalid(
-                f"A knowledge pack can only extend the built-in pack 'security', not {base!r:.80}.",
-                code="knowledge.pack",
+                f"An advisory pack can only extend the built-in pack 'security', not {base!r:.80}.",
+                code="advisory.pack",
             )
         for key, inherited in load_pack().model_dump(mode="json").items() if base else ():
             if key not in document:
@@ -309,6 +309,6 @@ def _parse_pack(text: str | None, context: str | None = None) -> Pack:
                 document[key] = inherited + document[key]
         return Pack.model_validate_json(orjson.dumps(document), context=context)
     except DocumentError as error:
-        raise Invalid(str(error), code="knowledge.pack") from error
+        raise Invalid(str(error), code="advisory.pack") from error
     except ValidationError as error:
-        raise to_invalid(error, "pack", "knowledge.pack") from error
+        raise to_invalid(error, "pack", "advisory.pack") from error

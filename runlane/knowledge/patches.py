@@ -1,4 +1,4 @@
-"""Patches: manual corrections to the knowledge base, such as overriding the severity of a CVE.
+"""Patches: manual corrections to the advisory store, such as overriding the severity of a CVE.
 
 A batch of patches is applied in order, in one transaction. To validate a batch, it is applied and then rolled
 back, which also finds patches that conflict with each other. All checks run again when it is committed.
@@ -105,11 +105,11 @@ async def commit(session: Session, payload: payloads.ResolutionPatches) -> None:
                 f"Patch {artifact.id} has not been validated. Run a validate_resolution_patches work item "
                 "first."
             )
-            raise Conflict(detail, code="knowledge.not_validated")
+            raise Conflict(detail, code="advisory.not_validated")
         staged = artifact.read(_StagedPatch)
         changed |= await _apply(session, staged.patch)
         await session.advance(artifact, ArtifactStatus.COMMITTED)
-        await audit_change(session, staged.audit, AuditAction.KNOWLEDGE_PATCH, staged.patch.model_dump_json())
+        await audit_change(session, staged.audit, AuditAction.ADVISORY_PATCH, staged.patch.model_dump_json())
     await truth.request_recompute(session, changed)
 
 
@@ -140,7 +140,7 @@ async def _apply(session: Session, patch: Patch) -> set[UUID]:
     claim = await session.get(table, Claim, "claim", patch.claim_id)
     if await session.find(table, Claim, table.c.id == claim.id, table.c.superseded_at.is_not(None)):
         detail = f"Claim {claim.id} was superseded by a newer document. Review the current claims instead."
-        raise Conflict(detail, code="knowledge.superseded")
+        raise Conflict(detail, code="advisory.superseded")
     status = ClaimStatus.ACTIVE if patch.action == "accept" else ClaimStatus.RETRACTED
     await session.update(table, table.c.id == claim.id, status=status)
     return {claim.slot_id}
@@ -157,8 +157,8 @@ async def _resolve(session: Session, kind: claims.NameType, name: str) -> str:
         raise not_found(
             kind,
             name,
-            f"No document in the knowledge base has information about this {kind}. Check the spelling, or "
-            "add such a document with `runlane knowledge add`.",
+            f"No document in the advisory store has information about this {kind}. Check the spelling, or "
+            "add such a document with `runlane advisory add`.",
         )
     return resolved
 
@@ -179,7 +179,7 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)
     except ValueError as error:
         raise Invalid(
-            f"Cannot manually set {patch.predicate} for {subject}: {error}.", code="knowledge.patch"
+            f"Cannot manually set {patch.predicate} for {subject}: {error}.", code="advisory.patch"
         ) from error
     await session.update(slots, slots.c.id == slot_id, pin=value)
     return {slot_id}
@@ -209,12 +209,10 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
     elif bound_to != name:
         problem = f"{name} is already an alias of {bound_to}. Remove that alias first"
     elif kind == "product" and (name in session.pack.aliases or target not in session.pack.products):
-        problem = (
-            f"the knowledge pack must list {target!r} as a product and must not define the name {name!r}"
-        )
+        problem = f"the advisory pack must list {target!r} as a product and must not define the name {name!r}"
     if problem:
         raise Invalid(
-            f"Cannot make {patch.name} an alias of {patch.target}: {problem}.", code="knowledge.patch"
+            f"Cannot make {patch.name} an alias of {patch.target}: {problem}.", code="advisory.patch"
         )
     # The target's articles list the new name, and services may report the product under it.
     of_target = select(slots.c.id).where(session.owns(slots), slots.c[kind] == target)

@@ -29,11 +29,11 @@ def triage(document: LoadedDocument) -> Triage:
     if kind is None:
         return skip(
             "Unsupported format. Use CVE 5, OSV, KEV or claims JSON, Markdown, HTML, PDF or text. "
-            "Load public feeds with `runlane knowledge sync --from`."
+            "Load public feeds with `runlane advisory sync --from`."
         )
     mode = document.requested_mode or pack.modes.get(kind, IngestMode.GRAPH)
     if mode is IngestMode.SKIP:
-        return skip(f"The knowledge pack is set to skip {kind} documents.")
+        return skip(f"The advisory pack is set to skip {kind} documents.")
     if kind.is_structured:
         return Triage(document.id, kind, mode)
     nodes = renderers.render(document.content, kind)
@@ -86,7 +86,7 @@ def plan(revision: LoadedRevision) -> Plan:
         raise MalformedDocument(
             "The new version of the document was rejected because it names no advisory ID (such as a CVE "
             "ID). The content may be truncated or an error page. The earlier version stays in use until you "
-            "delete this file or URL from the knowledge base."
+            "delete this file or URL from the advisory store."
         )
     if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")

@@ -1,4 +1,4 @@
-"""Queries for the knowledge base's sources, facts, claims, wiki articles and document text."""
+"""Queries for the advisory store's sources, facts, claims, wiki articles and document text."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -40,7 +40,7 @@ from runlane.work.states import WorkStatus
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """A file or URL in the knowledge base, and the outcome of its latest processing.
+    """A file or URL in the advisory store, and the outcome of its latest processing.
 
     `claims` counts the claims that were extracted from this source and are still in effect.
     """
@@ -303,7 +303,7 @@ async def list_subjects(
     only_conflicts: bool = False,
     only_stale: bool = False,
 ) -> Page[SubjectRow]:
-    """List the subjects, such as CVEs, that the knowledge base has facts about.
+    """List the subjects, such as CVEs, that the advisory store has facts about.
 
     Each word of `text` must occur in one of a subject's IDs, its title or one of its products.
     """
@@ -348,8 +348,8 @@ async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> Subjec
     raise not_found(
         "subject",
         name,
-        "Search the knowledge base with `runlane knowledge search`, or add an advisory with `runlane "
-        "knowledge add`.",
+        "Search the advisory store with `runlane advisory search`, or add an advisory with `runlane "
+        "advisory add`.",
     )
 
 
@@ -423,7 +423,7 @@ ORDER BY score DESC, id
 
 
 async def search(conn: Connection, workspace_id: UUID, text: str, limit: int = 20) -> SearchResults:
-    """Search the knowledge base, best matches first.
+    """Search the advisory store, best matches first.
 
     Returns up to `limit` subjects, such as CVEs, and up to `limit` passages of current documents.
     """

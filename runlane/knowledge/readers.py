@@ -507,7 +507,7 @@ def _read_osv_package(affected: Json, out: _Statements) -> None:
         out.bundle.warnings.append(f"{affected.pointer} names no package, so it cannot be matched.")
         return
     if ecosystem.startswith(("Debian", "Ubuntu")):
-        out.bundle.warnings.append(f"To match {ecosystem} packages, load them with `runlane knowledge sync`.")
+        out.bundle.warnings.append(f"To match {ecosystem} packages, load them with `runlane advisory sync`.")
     name = f"{ecosystem}/{name}" if _PACKAGE_ECOSYSTEM.match(ecosystem) else name
     product = out.pack.find_product(name) or normalize_product(name)
     scheme = out.pack.scheme(product)

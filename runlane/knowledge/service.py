@@ -1,4 +1,4 @@
-"""Operations that users perform on the knowledge base, such as adding a document.
+"""Operations that users perform on the advisory store, such as adding a document.
 
 They do not wait for documents to be processed, which happens in the work queue.
 """
@@ -34,7 +34,7 @@ MAX_LISTED_FAILURES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class NewSource:
-    """A document to add to the knowledge base. If `content` is None, it is downloaded from `uri`.
+    """A document to add to the advisory store. If `content` is None, it is downloaded from `uri`.
 
     If the URI was added before, each optional setting that is None keeps its earlier value.
     """
@@ -55,8 +55,8 @@ class FailedItem:
 
 
 @dataclass(frozen=True, slots=True)
-class KnowledgeStatus:
-    """The status of a workspace's knowledge base.
+class AdvisoryStatus:
+    """The status of a workspace's advisory store.
 
     Its facts and its list of vulnerable services are up to date when `queued_items` is 0.
     """
@@ -79,21 +79,21 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
     """Queue a file or URL and return its source's ID. Adding the same URI again updates that source.
 
     Raises:
-        Invalid: The URI is too long, or a URL contains credentials (`knowledge.uri`).
+        Invalid: The URI is too long, or a URL contains credentials (`advisory.uri`).
         TooLarge: The content exceeds `MAX_DOCUMENT_BYTES`.
         Conflict: `source.too_many`.
     """
     if len(new.uri.encode()) > MAX_URI_BYTES:
         raise Invalid(
             f"The document's URL or path is too long. The limit is {MAX_URI_BYTES} bytes.",
-            code="knowledge.uri",
+            code="advisory.uri",
         )
     parameters = new.uri.partition("?")[2]
     if scrub_text(parameters) != parameters:
         detail = (
             "The URL seems to contain a credential, which citations would reveal. Upload the file instead."
         )
-        raise Invalid(detail, code="knowledge.uri")
+        raise Invalid(detail, code="advisory.uri")
     if (size := len(new.content or b"")) > MAX_DOCUMENT_BYTES:
         raise TooLarge(f"The document has {size} bytes, but the limit is {MAX_DOCUMENT_BYTES}. Split it.")
     source_id = await documents.ensure_source(session, new.uri)
@@ -104,20 +104,20 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
     )
     stub = payloads.SourceStub(source_id=str(source_id), uri=new.uri, doc_id=doc_id)
     await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], source_id)
-    await audit_change(session, audit, AuditAction.KNOWLEDGE_ADD, new.uri)
+    await audit_change(session, audit, AuditAction.ADVISORY_ADD, new.uri)
     return source_id
 
 
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Make a file or URL in the knowledge base searchable, or also extract facts from it.
+    """Make a file or URL in the advisory store searchable, or also extract facts from it.
 
     The mode `retrieval` makes the content searchable, and `graph` also extracts facts. The mode applies to
     future versions of the content too.
 
     Raises:
-        NotFound: The file or URL does not exist in the knowledge base.
+        NotFound: The file or URL does not exist in the advisory store.
         Conflict: Its latest version was skipped, was withdrawn or has not been read yet.
     """
     doc = await documents.get_source_document(session, source_id)
@@ -126,11 +126,11 @@ async def upgrade_source(
     await documents.update_document(session, doc.id, generation=doc.generation + 1)
     upgrade = payloads.ModeUpgrade(source_id=str(source_id), mode=mode)
     await session.enqueue(kinds.UPGRADE_INGEST_MODE, [upgrade], source_id)
-    await audit_change(session, audit, AuditAction.KNOWLEDGE_PROCESS, f"{mode} {source_id}")
+    await audit_change(session, audit, AuditAction.ADVISORY_PROCESS, f"{mode} {source_id}")
 
 
 async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
-    """Delete a file or URL, and everything extracted from it, from the knowledge base.
+    """Delete a file or URL, and everything extracted from it, from the advisory store.
 
     If other files or URLs were ignored as duplicates of this one, they are queued for processing again.
     Raises `NotFound` if the source does not exist.
@@ -142,28 +142,28 @@ async def remove_source(session: Session, source_id: UUID, audit: AuditContext) 
         await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], other.id)
     await truth.request_recompute(session, await claims.find_slots(session, source_id))
     await query.execute(session.conn, delete(sources).where(session.owns(sources), sources.c.id == source_id))
-    await audit_change(session, audit, AuditAction.KNOWLEDGE_REMOVE, source.uri)
+    await audit_change(session, audit, AuditAction.ADVISORY_REMOVE, source.uri)
 
 
 async def start_maintenance(
     session: Session, task: Literal["refresh", "reprocess"], audit: AuditContext
 ) -> UUID:
     """Queue a check for stale facts or a reprocessing of all documents, and return its work item's ID."""
-    await audit_change(session, audit, AuditAction.KNOWLEDGE_PROCESS, task)
+    await audit_change(session, audit, AuditAction.ADVISORY_PROCESS, task)
     return await (maintenance.request_sweep if task == "refresh" else maintenance.request_reprocessing)(
         session
     )
 
 
 async def configure(session: Session, changes: Mapping[str, Any], audit: AuditContext) -> None:
-    """Change the knowledge base's settings, and queue any reprocessing that the change requires.
+    """Change the advisory store's settings, and queue any reprocessing that the change requires.
 
     The keys of `changes` are `pack`, `trust_model` (whether to use the language model's answers without
     review), `daily_tokens` (its budget) and `wiki` (whether to generate articles). A new pack must have
     passed `check_pack`.
 
     Raises:
-        Invalid: The pack is not valid (`knowledge.pack`).
+        Invalid: The pack is not valid (`advisory.pack`).
     """
     before, values = session.settings, dict(changes)
     pack = load_pack(values.get("pack", before.pack))
@@ -180,10 +180,10 @@ async def configure(session: Session, changes: Mapping[str, Any], audit: AuditCo
         every_slot = await query.fetch_values(session.conn, select(slots.c.id).where(session.owns(slots)))
         await truth.request_recompute(session, every_slot)
     summary = ", ".join(f"{name} {pack.name if name == 'pack' else value}" for name, value in changes.items())
-    await audit_change(session, audit, AuditAction.KNOWLEDGE_CONFIGURE, summary)
+    await audit_change(session, audit, AuditAction.ADVISORY_CONFIGURE, summary)
 
 
-async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | None) -> KnowledgeStatus:
+async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | None) -> AdvisoryStatus:
     stored = await find_settings(conn, workspace_id)
     settings = stored or KnowledgeSettings()
     own = (
@@ -206,7 +206,7 @@ async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | 
         .order_by(work_items.c.id.desc())
         .limit(MAX_LISTED_FAILURES)
     )
-    return KnowledgeStatus(
+    return AdvisoryStatus(
         pack=load_pack(settings.pack).name,
         sources=await query.count(conn, sources, sources.c.workspace_id == workspace_id),
         facts=await query.count(conn, slots, slots.c.workspace_id == workspace_id, slots.c.state != "empty"),

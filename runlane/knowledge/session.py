@@ -1,4 +1,4 @@
-"""Database access to one workspace's knowledge base, within a transaction.
+"""Database access to one workspace's advisory store, within a transaction.
 
 Every writer takes the workspace's advisory lock, so writers cannot deadlock on row locks. Slow work (parsing,
 downloads and language model calls) is done without holding the lock.
@@ -32,7 +32,7 @@ T = TypeVar("T")
 PAGE_SIZE: Final = 200
 """Slots, documents or articles per work item."""
 
-LABEL_PREFIX: Final = "knowledge/"
+LABEL_PREFIX: Final = "advisory/"
 """With a source's ID, the `source` label of the work items that it causes."""
 
 TODAY: Final = cast(func.timezone("UTC", query.clock_timestamp()), Date)
@@ -100,7 +100,7 @@ def parse_ref(ref: object, resource: str) -> UUID:
 
 @dataclass(slots=True)
 class Session:
-    """Database access to one workspace's knowledge base. Every method limits its query to that workspace."""
+    """Database access to one workspace's advisory store. Every method limits its query to that workspace."""
 
     conn: Connection
     workspace_id: UUID
@@ -216,7 +216,7 @@ _SETTINGS: Final = select(
 
 
 async def find_settings(conn: Connection, workspace_id: UUID) -> KnowledgeSettings | None:
-    """Return a workspace's knowledge base settings, or None if it has never used the knowledge base."""
+    """Return a workspace's advisory store settings, or None if it has never used the advisory store."""
     return await query.fetch_optional(conn, _SETTINGS, KnowledgeSettings, workspace_id=workspace_id)
 
 
@@ -227,7 +227,7 @@ async def read_session(conn: Connection, workspace_id: UUID, model: ModelConfig 
 async def write_session(
     conn: Connection, workspace_id: UUID, model: ModelConfig | None = None, item_id: UUID | None = None
 ) -> Session:
-    """Open a session that locks the workspace's knowledge base until the caller's transaction ends."""
+    """Open a session that locks the workspace's advisory store until the caller's transaction ends."""
     await locks.lock(conn, f"knowledge/{workspace_id}")
     while (settings := await find_settings(conn, workspace_id)) is None:
         await query.execute(conn, insert(knowledge_settings).values(workspace_id=workspace_id))

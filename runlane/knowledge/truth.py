@@ -108,7 +108,7 @@ async def detect_conflicts(session: Session, payload: payloads.OutboxEvents) -> 
     slot_ids: list[UUID] = []
     for ref in payload.event_ids:
         found = await session.find_artifact(ArtifactType.EVENT, str(parse_ref(ref, "event")))
-        event = require_found(found, "event", ref, "Pass the ID of a knowledge.committed event.")
+        event = require_found(found, "event", ref, "Pass the ID of an advisory.committed event.")
         await session.advance(event, ArtifactStatus.COMMITTED)
         slot_ids += map(UUID, event.body)
     await request_recompute(session, slot_ids[PAGE_SIZE:])
@@ -183,7 +183,7 @@ async def commit_resolution(session: Session, payload: payloads.ResolvedSlot) ->
             f"Conflict resolution {artifact.id} was made for the fact with slot ID {resolution.slot_id}, "
             f"not {inputs.slot.id}."
         )
-        raise Invalid(detail, code="knowledge.resolution")
+        raise Invalid(detail, code="advisory.resolution")
     if resolution.input_hash == inputs.hash and inputs.is_conflict_of(payload.claim_ids):
         inputs = replace(inputs, hash="") if resolution.is_provisional else inputs
         await _write(session, [(inputs, resolution.decision)])
@@ -216,7 +216,7 @@ async def _write(session: Session, decided: Sequence[tuple[_Inputs, Decision]]) 
                 value=", ".join(accepted),
                 previous=", ".join(slot.accepted),
             )
-            leaf, subject = EVENT_CATALOG.knowledge.changed, f"slot/{slot.id}"
+            leaf, subject = EVENT_CATALOG.advisory.changed, f"slot/{slot.id}"
             events.append(
                 envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=str(uuid4()))
             )

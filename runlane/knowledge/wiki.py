@@ -1,4 +1,4 @@
-"""The knowledge base's wiki: one generated Markdown article per subject."""
+"""The advisory store's wiki: one generated Markdown article per subject."""
 
 import re
 from collections.abc import Iterable
@@ -44,14 +44,14 @@ async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
 
     Raises:
         Forbidden: The wiki has been disabled since this work was queued, so `payload.grant_id` is no longer
-            valid (`knowledge.grant`).
+            valid (`advisory.grant`).
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
         detail = (
             f"The permission to update the wiki (grant {payload.grant_id}) is unknown or was revoked. "
             "Enable the wiki to issue a new one."
         )
-        raise Forbidden(detail, code="knowledge.grant")
+        raise Forbidden(detail, code="advisory.grant")
     pending = select(1).where(session.owns(slots), slots.c.subject == subjects.c.subject, slots.c.is_pending)
     due = select(subjects.c.subject).where(
         session.owns(subjects), subjects.c.needs_article, ~pending.exists()

@@ -1,4 +1,4 @@
-"""Setup of the queue worker, so that it can run operations on behalf of the knowledge base's handlers."""
+"""Setup of the queue worker, so that it can run operations on behalf of the advisory store's handlers."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -53,7 +53,7 @@ def register(
                 "This worker has no language model. "
                 "Set RUNLANE_LLM_URL, or add the document again to process it without one."
             )
-            raise PermanentError(detail, code="knowledge.model")
+            raise PermanentError(detail, code="advisory.model")
         return await llm.ask(call.pool, call.workspace_id, model, question)
 
     functions.add_function(ops.FETCH, fetch)

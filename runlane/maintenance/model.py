@@ -43,7 +43,7 @@ class SweepPart(StrEnum):
     SCHEDULED_WORK = "scheduled_work"
     ENDED_WORK = "ended_work"
     EXPOSURES = "exposures"
-    KNOWLEDGE = "knowledge"
+    ADVISORIES = "advisories"
     FEEDS = "feeds"
 
 
@@ -106,7 +106,7 @@ _ALL: Final = (
     ),
     Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
     Sweep("feeds", 10 * MINUTE, (SweepPart.FEEDS,), "Update the public feeds that an operator has loaded."),
-    Sweep("knowledge", DAY, (SweepPart.KNOWLEDGE,), "Flag stale facts and refetch advisories.", at=2 * HOUR),
+    Sweep("advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch sources.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(
         "results",

@@ -36,7 +36,7 @@ MAX_HOSTS: Final = 250_000
 FINDING_FIELDS: Final = tuple(
     each.name
     for each in fields(FindingRow)
-    if each.name not in ("target_id", "run_id", "asset_id", "service_id", "matches", "triage", "sources")
+    if each.name not in ("target_id", "run_id", "host_id", "service_id", "matches", "triage", "sources")
 )
 """The fields that CSV and SARIF export: all but references to other rows and nested values."""
 
@@ -74,12 +74,12 @@ class Report:
     unreachable: list[FindingRow]
     """Findings whose service has gone without a verified fix, and closed ones if the filters ask for them."""
     services: list[ServiceRow]
-    assets: list[AssetRow]
+    hosts: list[AssetRow]
     """All host names, and the addresses that have a service or a finding."""
     has_exploitation_data: bool = False
     """If false, a finding may be exploited without being marked so."""
     not_rechecked: dict[str, int] = field(default_factory=dict)
-    """The number of open findings from earlier scans that the run did not recheck, by severity."""
+    """The number of open findings from earlier runs that the run did not recheck, by severity."""
     run: RunSummary | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
@@ -102,7 +102,7 @@ async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryF
     if not report.services and not report.findings and filters.names <= _HOST_FILTERS:
         report.warnings.append("No services are recorded. The targets may not have been scanned or reached.")
     if stale := sum(service.stale_at is not None for service in report.services):
-        report.warnings.append(f"Services that no recent scan has confirmed: {stale}.")
+        report.warnings.append(f"Services that no recent run has confirmed: {stale}.")
     return report
 
 
@@ -127,7 +127,7 @@ async def _build_run_report(
             report.warnings.append(f"{gap.description}: {', '.join(hosts[:3])}{others}.")
     if unchecked := await history.count_unchecked_findings(conn, workspace_id, run_id):
         report.warnings.append(
-            f"Open findings from earlier scans that this run did not recheck: {sum(unchecked.values())}."
+            f"Open findings from earlier runs that this run did not recheck: {sum(unchecked.values())}."
         )
     report.warnings.extend(
         f"{program.name} failed, so its results are incomplete. Test it with `runlane worker verify`."
@@ -158,7 +158,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
     )
     active = [row for row in findings if row.status not in (*_SUPPRESSED, *fixed, *gone)]
-    in_use = {row.asset_id for row in services} | {row.asset_id for row in findings}
+    in_use = {row.host_id for row in services} | {row.host_id for row in findings}
     hosts = [row for row in assets if row.id in in_use or parse_address(row.value) is None]
     scope = await query.fetch_records(
         conn,
@@ -188,7 +188,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
             *await _describe_advisories(conn, workspace_id, services),
         ],
         services=sorted(services, key=lambda row: (_host_order(row.host), row.port)),
-        assets=sorted(hosts, key=lambda row: _host_order(row.value)),
+        hosts=sorted(hosts, key=lambda row: _host_order(row.value)),
     )
 
 
@@ -211,7 +211,7 @@ async def _read_hosts(
     """Read the services and hosts in scope. A filter on findings leaves only the hosts of its matches."""
     narrowing = filters.names - _HOST_FILTERS
     scope = replace(
-        filters.without(*narrowing), asset_ids={row.asset_id for row in findings} if narrowing else None
+        filters.without(*narrowing), asset_ids={row.host_id for row in findings} if narrowing else None
     )
     services = await _read_all(conn, workspace_id, scope, queries.list_services, "services")
     return services, await _read_all(conn, workspace_id, scope, queries.list_assets, "hosts")
@@ -223,7 +223,7 @@ async def _describe_filters(conn: Connection, workspace_id: UUID, filters: Inven
         values["target"] = (await get_target(conn, workspace_id, target_id)).value
     if asset_id := values.pop("asset_id", None):
         host = select(tables.assets.c.value).filter_by(workspace_id=workspace_id, id=asset_id)
-        values["host"] = require_found(await query.fetch_value(conn, host), "asset", asset_id)
+        values["host"] = require_found(await query.fetch_value(conn, host), "host", asset_id)
     if service_id := values.pop("service_id", None):
         service = await queries.get_service(conn, workspace_id, service_id)
         values |= {"host": service.host, "port": service.port}

@@ -62,7 +62,7 @@ def _rule(finding: FindingRow) -> dict[str, object]:
 
 def _result(finding: FindingRow) -> dict[str, object]:
     uri = _uri(finding)
-    # Database IDs would change with every scan on a fresh CI machine, and queries may hold random payloads.
+    # Database IDs would change with every run on a fresh CI machine, and queries may hold random payloads.
     identity = "\n".join([finding.check_id, uri.partition("?")[0], finding.discriminator or ""])
     evidence = f"\nEvidence: {finding.evidence}" if finding.evidence else ""
     return {

@@ -19,7 +19,7 @@ Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 
 
 class SourceStub(Payload):
-    """The payload of a work item that adds a file or URL to the knowledge base."""
+    """The payload of a work item that adds a file or URL to the advisory store."""
 
     source_id: Ref
     """The UUID of the record to create, chosen in advance so that retries are idempotent."""
@@ -29,7 +29,7 @@ class SourceStub(Payload):
 
 
 class Source(Payload):
-    """The payload of a work item that processes a file or URL that is already in the knowledge base."""
+    """The payload of a work item that processes a file or URL that is already in the advisory store."""
 
     source_id: Ref
     doc_id: Ref | None = None
@@ -74,13 +74,13 @@ class ArtifactBundle(Payload):
 
 
 class ResolutionPatches(Payload):
-    """The payload of a work item that validates or applies an analyst's corrections to the knowledge base."""
+    """The payload of a work item that validates or applies an analyst's corrections to the advisory store."""
 
     patch_ids: Refs
 
 
 class OutboxEvents(Payload):
-    """The payload of a work item that checks new knowledge base documents for conflicting statements.
+    """The payload of a work item that checks new advisory store documents for conflicting statements.
 
     `event_ids` identifies the events that announced those documents.
     """
@@ -100,7 +100,7 @@ class ClaimSet(Payload):
 
 
 class ResolvedSlot(Payload):
-    """The payload of a work item that records how a conflict in the knowledge base was resolved.
+    """The payload of a work item that records how a conflict in the advisory store was resolved.
 
     A conflict is a set of statements (`claim_ids`) that disagree about one fact (`slot_id`). The resolution
     is ignored if the statements about that fact have changed in the meantime.
@@ -112,26 +112,26 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """The payload of a work item that recomputes the values of the knowledge base facts in `slot_ids`."""
+    """The payload of a work item that recomputes the values of the advisory store facts in `slot_ids`."""
 
     slot_ids: Refs
 
 
 class WholeWorkspace(Payload):
-    """The payload of a work item that processes a workspace's whole knowledge base."""
+    """The payload of a work item that processes a workspace's whole advisory store."""
 
     after: Ref | None = None
     """The last slot of the previous page. Omit it to start from the beginning."""
 
 
 class ReprocessJob(Payload):
-    """The payload of a work item that processes the knowledge base's stored documents again."""
+    """The payload of a work item that processes the advisory store's stored documents again."""
 
     reprocess_job_id: Ref
 
 
 class WikiGrant(Payload):
-    """The payload of a work item that updates the knowledge base's wiki articles.
+    """The payload of a work item that updates the advisory store's wiki articles.
 
     Enabling the wiki generates a `grant_id`. If the wiki is later disabled, updates with that id are
     rejected.
@@ -141,6 +141,6 @@ class WikiGrant(Payload):
 
 
 class FeedSync(Payload):
-    """The payload of a work item that loads a public feed. Only `runlane knowledge sync` can start one."""
+    """The payload of a work item that loads a public feed. Only `runlane advisory sync` can start one."""
 
     feed: Ref

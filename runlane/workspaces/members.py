@@ -63,7 +63,7 @@ BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
         Scope.RUNS_WRITE,
         Scope.JOBS_WRITE,
         Scope.INVENTORY_WRITE,
-        Scope.KNOWLEDGE_WRITE,
+        Scope.ADVISORIES_WRITE,
     ),
     "admins": (ALL_SCOPES,),
     OPERATORS: (ALL_SCOPES, Scope.PLATFORM_ADMIN),

@@ -292,7 +292,7 @@ class Client(RestClient):
         raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {warning}".strip())
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
-        """Start a scan run of existing targets, each given by its id or by a value such as `example.com`.
+        """Start a run of existing targets, each given by its id or by a value such as `example.com`.
 
         `definition` names the set of scan steps to run. `fields` are added to the body of `POST /v1/runs`.
         """
@@ -310,7 +310,7 @@ class Client(RestClient):
         self.post(f"/v1/runs/{run_id}/cancel")
 
     def wait_for_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:
-        """Wait until a scan run has ended, successfully or not, and return it.
+        """Wait until a run has ended, successfully or not, and return it.
 
         Raises `TimeoutError` after `timeout` seconds.
         """

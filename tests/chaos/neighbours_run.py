@@ -170,7 +170,7 @@ class _Scenario:
 
         wide = _emit_item(0, payload={"number": "invalid", "amounts": [1] * 100_000})
         long_key = {"definition": {"k" * 500_000: [1] * 250_000}}
-        attack("costly patterns", "/v1/knowledge/settings", {"pack": costly_requests.costly_pack(20)}, 422)
+        attack("costly patterns", "/v1/advisories/settings", {"pack": costly_requests.costly_pack(20)}, 422)
         attack("XML bomb", "/v1/imports", costly_requests.ATTRIBUTE_BOMB, 422)
         attack(
             "invented results", "/v1/worker/results", costly_requests.invented_results(), 200, headers=worker

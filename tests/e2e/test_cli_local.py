@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 BASE = "127.21.0.0/24"
 SITE = "127.21.0.200"
 DEMO_KEYS = [
-    "run_id", "status", "seconds", "jobs", "assets", "services", "urls", "findings", "screenshots", "missing",
+    "run_id", "status", "seconds", "jobs", "hosts", "services", "urls", "findings", "screenshots", "missing",
     "unexpected", "events", "work_items", "exposures",
 ]  # fmt: skip
 
@@ -224,7 +224,7 @@ async def test_synced_feeds_fail_the_scan_of_an_exploited_version(tmp_path: Path
     write_files(tmp_path / "feeds", feeds)
     scan = ("scan", "--no-external", SITE, "--ports", str(port), "--allow", SITE)
 
-    synced = await run_command(state, "knowledge", "sync", "--from", str(tmp_path / "feeds"), "--json")
+    synced = await run_command(state, "advisory", "sync", "--from", str(tmp_path / "feeds"), "--json")
     with run_nginx(tmp_path, f"server {{ listen {SITE}:{port}; server_tokens on; }}"):
         scanned = await run_command(state, *scan, "--fail-on", "exploited,possible")
 

@@ -19,14 +19,14 @@ ANSWERS = {
     "Exclude a host": "runlane policy exclusion create --host",
     "Run nuclei": "nuclei -update-templates",
     "Slack for new high findings": "Incoming Webhooks",
-    "Load real CVE data": "runlane knowledge sync",
+    "Load real CVE data": "runlane advisory sync",
     "Daily sign-in without SSO": "your name and password",
     "How do I reset my password?": "runlane sign-in",
     "scheduling weekly scans": "runlane schedule create",
     "configure Okta": "RUNLANE_OIDC_ISSUER",
     "unit test a task": "runlane_queue",
     "monitor certificate expiry": "tls-expiring",
-    "take screenshots": "runlane asset screenshot list",
+    "take screenshots": "runlane host screenshot list",
 }
 """Each question, and a text that one of the first three sections found must contain."""
 

@@ -34,4 +34,4 @@ async def test_zone_of_50000_names_is_stored_whole(tmp_path: Path, fork_server: 
 
     assert {row[0]: row[1] for row in stored} == addresses | {ZONE: None, f"ns1.{ZONE}": SERVER}
     content = json.loads(report.read_text())
-    assert (len(content["assets"]), content["summary"]["gaps"]) == (50_002, [])
+    assert (len(content["hosts"]), content["summary"]["gaps"]) == (50_002, [])

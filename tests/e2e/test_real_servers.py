@@ -248,7 +248,7 @@ async def scan(installation: Installation, folder: Path, *, changed: bool) -> Sn
     return await asyncio.to_thread(
         lambda: Snapshot(
             report=json.loads(report.read_text()),
-            assets={str(row["value"]) for row in items("/v1/assets")},
+            assets={str(row["value"]) for row in items("/v1/hosts")},
             services={f"{row['host']}:{row['port']}": row for row in items("/v1/services")},
             urls={str(row["url"]) for row in items("/v1/urls")},
             findings={

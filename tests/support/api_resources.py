@@ -50,7 +50,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         "/v1/projects",
         {"name": "tenants", "rules": [{"kind": "domain", "value": "x.test"}]},
     ),
-    "source_id": ("POST", "/v1/knowledge/sources", {"uri": "https://vendor.example.com/tenants"}),
+    "source_id": ("POST", "/v1/advisories/sources", {"uri": "https://vendor.example.com/tenants"}),
     "member_id": ("POST", "/v1/members", {"email": "ana@tenants.test", "group": "viewers"}),
     "permission_group_id": ("PUT", "/v1/permission-groups", {"name": "tenants", "scopes": ["runs:read"]}),
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),
@@ -156,7 +156,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
         "finding_id": one,
         "other_finding_id": other,
         "service_id": str(service),
-        "asset_id": str(rows[0]["asset_id"]),
+        "host_id": str(rows[0]["asset_id"]),
     }
 
 

@@ -213,7 +213,7 @@ async def sign_out(context: Context) -> Form:
         return response
 
     everywhere = Field("everywhere", "Also sign out of all other browsers")
-    return Form("Running scans continue.", submit, model=SignOutForm, fields=[everywhere])
+    return Form("Open runs continue.", submit, model=SignOutForm, fields=[everywhere])
 
 
 def _show_recovery_codes(title: str, codes: list[str]) -> View:

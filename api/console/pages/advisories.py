@@ -5,6 +5,8 @@ from pathlib import PureWindowsPath
 from typing import Final
 from uuid import UUID
 
+from api.advisories import routes as rest
+from api.advisories.schemas import SourceQuery, SourceRequest, SubjectQuery
 from api.console.components import (
     STATUS,
     Column,
@@ -27,8 +29,6 @@ from api.console.routing import Context, action, page
 from api.dependencies import open_access
 from api.inventory.routes import list_findings
 from api.inventory.schemas import FindingQuery
-from api.knowledge import routes as rest
-from api.knowledge.schemas import SourceQuery, SourceRequest, SubjectQuery
 from api.schemas import Name, RequestModel
 from runlane.knowledge.coverage import describe_data
 from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
@@ -75,7 +75,7 @@ def _describe_value(predicate: str, value: str) -> object:
     return _EXPLOITATION.get(value, value) if predicate == EXPLOITATION else value
 
 
-@page("/advisories", Scope.KNOWLEDGE_READ, "Advisories")
+@page("/advisories", Scope.ADVISORIES_READ, "Advisories")
 async def list_advisories(context: Context) -> View:
     found = await rest.list_subjects(context.access, context.query(SubjectQuery))
     table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
@@ -84,7 +84,7 @@ async def list_advisories(context: Context) -> View:
     return View("Advisories", [feeds, filters, table, Pager(found.next)], actions=_ADD)
 
 
-@page("/advisories/article", Scope.KNOWLEDGE_READ)
+@page("/advisories/article", Scope.ADVISORIES_READ)
 async def show_advisory(context: Context) -> View:
     subject = await rest.get_subject(context.access, context.query(ArticleQuery).subject)
     name, findings = subject.subject, None
@@ -141,7 +141,7 @@ def _describe_standing(claim: ClaimRow) -> Status:
     return Status("superseded" if claim.superseded_at else "disputed" if claim.is_dissent else claim.status)
 
 
-@page("/advisories/sources", Scope.KNOWLEDGE_READ, "Sources")
+@page("/advisories/sources", Scope.ADVISORIES_READ, "Sources")
 async def list_sources(context: Context) -> View:
     found = await rest.list_sources(context.access, context.query(SourceQuery))
     columns = [
@@ -163,7 +163,7 @@ async def list_sources(context: Context) -> View:
     )
 
 
-@action("/advisories/sources/new", Scope.KNOWLEDGE_WRITE, "Add URL")
+@action("/advisories/sources/new", Scope.ADVISORIES_WRITE, "Add URL")
 async def add_url(context: Context) -> Form:
     async def submit(body: SourceRequest) -> Done:
         await rest.add_source(context.access, body, context.resources)
@@ -175,11 +175,11 @@ async def add_url(context: Context) -> Form:
     )
 
 
-@action("/advisories/sources/upload", Scope.KNOWLEDGE_WRITE, "Upload advisory", "primary")
+@action("/advisories/sources/upload", Scope.ADVISORIES_WRITE, "Upload advisory", "primary")
 async def upload_advisory(context: Context) -> Form:
     async def submit(body: UploadForm) -> Done:
         content = await asyncio.to_thread(context.request.state.body_path.read_bytes)
-        async with open_access(context.request, context.access.principal, Scope.KNOWLEDGE_WRITE) as access:
+        async with open_access(context.request, context.access.principal, Scope.ADVISORIES_WRITE) as access:
             with blame("file"):
                 await rest.store_source(access, NewSource(body.file, content, body.publisher))
         return Done("Advisory uploaded.", "/advisories/sources")
@@ -192,7 +192,7 @@ async def upload_advisory(context: Context) -> Form:
     return Form("A file with the same name is replaced.", submit, model=UploadForm, fields=fields)
 
 
-@action("/advisories/sources/{source_id:uuid}/delete", Scope.KNOWLEDGE_WRITE, "Delete", "danger")
+@action("/advisories/sources/{source_id:uuid}/delete", Scope.ADVISORIES_WRITE, "Delete", "danger")
 async def delete_source(context: Context, source_id: UUID) -> Form:
     source = await rest.get_source(context.access, source_id)
     return Form(

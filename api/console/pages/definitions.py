@@ -51,7 +51,7 @@ async def list_definitions(context: Context) -> View:
             Column("Version", "version", "xs"),
         ],
         title="Saved",
-        empty="None yet. A definition says which tools a scan runs, in which order and with which options.",
+        empty="None yet. A definition says which tools a run uses, in which order and with which options.",
         actions=lambda row: [f"/definitions/{row.id}/edit"],
         wrap=True,
     )

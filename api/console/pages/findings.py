@@ -38,7 +38,7 @@ from runlane.inventory.triage import OPEN_STATUSES
 from runlane.workspaces.api_keys import Scope
 
 MAX_COUNTED: Final = 1_000
-_EMPTY: Final = "No open findings. New ones appear here while a scan runs."
+_EMPTY: Final = "No open findings. New ones appear here during a run."
 
 
 class QueueQuery(FindingQuery):
@@ -192,7 +192,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
     facts = {
-        "Host": Link(finding.host, f"/inventory/assets/{finding.asset_id}"),
+        "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
         "Service": finding.service_id
         and Link(f"{finding.port}/{finding.protocol}", f"/inventory/services/{finding.service_id}"),
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),

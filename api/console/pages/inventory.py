@@ -1,4 +1,4 @@
-"""Console pages for the discovered assets, services, URLs and screenshots."""
+"""Console pages for the discovered hosts, services, URLs and screenshots."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -36,7 +36,7 @@ from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
-from api.inventory.schemas import Asset, FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
+from api.inventory.schemas import FindingQuery, Host, InventoryQuery, ScopeQuery, Screenshot, Service
 from api.schemas import ReasonRequest
 from runlane.core.hosts import format_endpoint
 from runlane.db.crud import require_found
@@ -47,7 +47,7 @@ from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
 _SEARCH_FIELDS: Final = ("search", "port", "product", "technology")
-_EMPTY: Final = "Nothing has been found yet. Start a scan to build the inventory."
+_EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
 
 
@@ -96,24 +96,24 @@ CERTIFICATE_COLUMNS: Final = (
 )
 
 
-async def load_host_columns(context: Context, assets: Sequence[Asset]) -> list[Column]:
-    scope = context.access.conn, context.access.workspace_id, [asset.id for asset in assets]
+async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Column]:
+    scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
     excluded = await find_excluded_assets(*scope)
 
-    def link_ports(asset: Asset) -> Chips:
+    def link_ports(host: Host) -> Chips:
         return Chips(
-            [Link(str(port), f"/inventory/services?asset={asset.id}&port={port}") for port in ports[asset.id]]
+            [Link(str(port), f"/inventory/services?host_id={host.id}&port={port}") for port in ports[host.id]]
         )
 
     return [
         Column(
             "Host",
-            lambda row: Lines(Link(row.value, f"/inventory/assets/{row.id}"), row.addresses),
+            lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), row.addresses),
             sort="value",
         ),
         Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?asset={row.id}"), "m"
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"), "m"
         ),
         Column("Ports", link_ports),
         Column("Status", lambda row: Status("excluded") if row.id in excluded else _PRESENCE.cell(row), "xs"),
@@ -123,7 +123,7 @@ async def load_host_columns(context: Context, assets: Sequence[Asset]) -> list[C
 
 async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
     findings = await counts.count_open(
-        context.access.conn, context.access.workspace_id, [each.asset_id for each in services]
+        context.access.conn, context.access.workspace_id, [each.host_id for each in services]
     )
 
     def describe_response(service: Service) -> Lines:
@@ -174,10 +174,10 @@ async def _list_view(
 
 
 @page("/inventory", Scope.INVENTORY_READ, "Hosts")
-async def list_assets(context: Context) -> View:
-    found = await rest.list_assets(context.access, context.query(InventoryQuery))
+async def list_hosts(context: Context) -> View:
+    found = await rest.list_hosts(context.access, context.query(InventoryQuery))
     table = Table(found.items, await load_host_columns(context, found.items), empty=_EMPTY)
-    return await _list_view(context, table, found.next, "asset_id")
+    return await _list_view(context, table, found.next, "host_id")
 
 
 @page("/inventory/services", Scope.INVENTORY_READ, "Services")
@@ -215,21 +215,21 @@ async def list_urls(context: Context) -> View:
     return await _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
 
 
-@page("/inventory/assets/{asset_id:uuid}", Scope.INVENTORY_READ)
-async def show_asset(context: Context, asset_id: UUID) -> View:
-    query = validate(InventoryQuery, {"asset": asset_id, "gone": True, "limit": 20})
-    asset = await _get_asset(context, asset_id)
+@page("/inventory/hosts/{host_id:uuid}", Scope.INVENTORY_READ)
+async def show_host(context: Context, host_id: UUID) -> View:
+    query = validate(InventoryQuery, {"host_id": host_id, "gone": True, "limit": 20})
+    host = await _get_host(context, host_id)
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
-    target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, asset_id)
+    target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, host_id)
     facts = {
-        "Addresses": asset.addresses,
-        **{f"{kind} records": values for kind, values in asset.records.items() if kind not in ("A", "AAAA")},
+        "Addresses": host.addresses,
+        **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
-        "First seen": asset.first_seen,
-        "Last seen": asset.last_seen,
-        "Gone since": asset.gone_at,
+        "First seen": host.first_seen,
+        "Last seen": host.last_seen,
+        "Gone since": host.gone_at,
     }
-    more = Link("All services", f"/inventory/services?asset={asset_id}")
+    more = Link("All services", f"/inventory/services?host_id={host_id}")
     table = Table(
         services.items,
         await load_service_columns(context, services.items),
@@ -237,64 +237,64 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
         empty="No open ports found.",
         more=more,
     )
-    scope = context.access.conn, context.access.workspace_id, [asset_id]
-    is_excluded = asset_id in await find_excluded_assets(*scope)
-    severities = SeverityCounts((await counts.count_open(*scope))[asset_id], f"/findings?asset={asset_id}")
-    findings, gallery = await _load_related(context, asset=asset_id)
+    scope = context.access.conn, context.access.workspace_id, [host_id]
+    is_excluded = host_id in await find_excluded_assets(*scope)
+    severities = SeverityCounts((await counts.count_open(*scope))[host_id], f"/findings?host_id={host_id}")
+    findings, gallery = await _load_related(context, host_id=host_id)
     warning = Link("An exclusion covers this host, so its results may be out of date.", "/scope")
     blocks = [
         Notice(warning if is_excluded else None, "warn"),
-        *await rescan_outcome(context, asset_id),
+        *await rescan_outcome(context, host_id),
         findings,
         table,
         Facts(facts),
         gallery,
     ]
     return View(
-        asset.value,
+        host.value,
         blocks,
         badges=[
-            Status("excluded") if is_excluded else _PRESENCE.cell(asset),
+            Status("excluded") if is_excluded else _PRESENCE.cell(host),
             severities.counts and severities,
         ],
         actions=[
-            f"/inventory/assets/{asset_id}/delete",
-            None if is_excluded else with_query("/scope/exclusions/new", value=asset.value),
-            f"/report?asset={asset_id}",
-            f"/inventory/assets/{asset_id}/rescan",
+            f"/inventory/hosts/{host_id}/delete",
+            None if is_excluded else with_query("/scope/exclusions/new", value=host.value),
+            f"/report?host_id={host_id}",
+            f"/inventory/hosts/{host_id}/rescan",
         ],
     )
 
 
-@action("/inventory/assets/{asset_id:uuid}/delete", Scope.INVENTORY_WRITE, "Delete", "danger")
-async def delete_asset(context: Context, asset_id: UUID) -> Form:
-    asset = await _get_asset(context, asset_id)
+@action("/inventory/hosts/{host_id:uuid}/delete", Scope.INVENTORY_WRITE, "Delete", "danger")
+async def delete_host(context: Context, host_id: UUID) -> Form:
+    host = await _get_host(context, host_id)
 
     async def submit(body: ReasonRequest) -> Done:
-        await rest.delete_asset(context.access, context.resources, context.background, asset_id, body.reason)
-        return Done("Asset deleted.", "/inventory")
+        await rest.delete_host(context.access, context.resources, context.background, host_id, body.reason)
+        return Done("Host deleted.", "/inventory")
 
     text = (
-        f"Delete {asset.value} with its services, URLs, screenshots and findings? "
-        "This cannot be undone, but a later scan can discover the asset again."
+        f"Delete {host.value} with its services, URLs, screenshots and findings? "
+        "This cannot be undone, but a later run can discover the host again."
     )
     return Form(text, submit)
 
 
-async def _get_asset(context: Context, asset_id: UUID) -> Asset:
-    found = await rest.list_assets(
-        context.access, validate(InventoryQuery, {"asset": asset_id, "gone": True})
+async def _get_host(context: Context, host_id: UUID) -> Host:
+    found = await rest.list_hosts(
+        context.access, validate(InventoryQuery, {"host_id": host_id, "gone": True})
     )
-    return require_found(next(iter(found.items), None), "asset", asset_id)
+    return require_found(next(iter(found.items), None), "host", host_id)
 
 
 @page("/inventory/services/{service_id:uuid}", Scope.INVENTORY_READ)
 async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
     response = service.response
-    findings, gallery = await _load_related(context, asset=service.asset_id, port=[service.port])
+    findings, gallery = await _load_related(context, host_id=service.host_id, port=[service.port])
     facts = {
-        "Host": Link(service.host, f"/inventory/assets/{service.asset_id}"),
+        "Host": Link(service.host, f"/inventory/hosts/{service.host_id}"),
         "Address": service.address,
         "Protocol": service.scheme or service.service,
         "Product": _product(service),
@@ -355,7 +355,7 @@ def _thumbnail(screenshot: Screenshot) -> Thumbnail:
 async def list_screenshots(context: Context) -> View:
     query = context.query(ScopeQuery)
     found = await rest.list_screenshots(context.access, query)
-    empty = "No screenshots yet. Select “Take screenshots” when you start a scan."
+    empty = "No screenshots yet. Select “Take screenshots” when you start a run."
     gallery = Gallery([_thumbnail(each) for each in found.items], empty)
     return View(
         "Screenshots",

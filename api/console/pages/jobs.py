@@ -87,7 +87,7 @@ async def list_jobs(context: Context) -> View:
             else []
         ),
     ]
-    empty = "No jobs yet. A scan creates one for each tool and host."
+    empty = "No jobs yet. A run creates one for each tool and host."
     table = Table(found.items, JOB_COLUMNS, empty=empty, bulk_all=with_filters(context, JobQuery, *bulk))
     return View(
         "Jobs",

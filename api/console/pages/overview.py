@@ -74,7 +74,7 @@ async def show_overview(context: Context) -> View:
             ]
         else:
             welcome = Link(
-                "Start your first scan with a domain, address or network that you own.", "/runs/new"
+                "Start your first run with a domain, address or network that you own.", "/runs/new"
             )
             blocks.append(Notice(welcome, "busy"))
     if context.can(Scope.RUNS_READ):
@@ -95,9 +95,9 @@ async def _load_worst_hosts(context: Context) -> Table:
     hosts = await counts.list_worst_hosts(conn, workspace_id, _ROWS + 1)
     findings = await counts.count_open(conn, workspace_id, [host.id for host in hosts])
     columns = [
-        Column("Host", lambda row: Link(row.value, f"/inventory/assets/{row.id}")),
+        Column("Host", lambda row: Link(row.value, f"/inventory/hosts/{row.id}")),
         Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?asset={row.id}"), "m"
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"), "m"
         ),
     ]
     return Table(

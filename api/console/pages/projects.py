@@ -13,7 +13,7 @@ from api.console.pages.inventory import load_host_columns
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.exclusions.schemas import Value
-from api.inventory.routes import list_assets
+from api.inventory.routes import list_hosts
 from api.inventory.schemas import InventoryQuery
 from api.projects import routes as rest
 from api.projects.schemas import NewProject, ProjectDetail, ProjectName, ProjectPatch
@@ -77,7 +77,7 @@ async def show_project(context: Context, project_id: UUID) -> View:
     project, hosts = await rest.get_project(context.access, project_id, Response()), None
     rules = {_RULES[kind][0]: values for kind, values in _get_rules(project).items()}
     if context.can(Scope.INVENTORY_READ):
-        found = await list_assets(
+        found = await list_hosts(
             context.access, validate(InventoryQuery, {"project": str(project_id), "limit": 20})
         )
         hosts = Table(
@@ -90,7 +90,7 @@ async def show_project(context: Context, project_id: UUID) -> View:
     actions = [f"/projects/{project_id}/{verb}" for verb in ("delete", "edit")]
     actions += [f"{path}?project={project_id}" for path in ("/report", "/findings")]
     return View(
-        project.name, [Facts(rules, "Rules"), hosts], badges=[plural(project.assets, "host")], actions=actions
+        project.name, [Facts(rules, "Rules"), hosts], badges=[plural(project.hosts, "host")], actions=actions
     )
 
 

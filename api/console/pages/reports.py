@@ -1,4 +1,4 @@
-"""Console pages for comparing scan runs and downloading reports."""
+"""Console pages for comparing runs and downloading reports."""
 
 from functools import partial
 from typing import Final
@@ -33,7 +33,7 @@ from runlane.reports.formats import ReportFormat
 from runlane.workspaces.api_keys import Scope
 
 _PAGE_SIZE: Final = 50
-_COLLECTIONS: Final = {"asset": "/inventory/assets", "service": "/inventory/services", "finding": "/findings"}
+_COLLECTIONS: Final = {"host": "/inventory/hosts", "service": "/inventory/services", "finding": "/findings"}
 
 
 class ChangesQuery(RequestModel):
@@ -73,7 +73,7 @@ async def show_changes(context: Context, run_id: UUID) -> View:
         "counting only what was checked again.",
     ]
     blocks = [
-        Notice(compared if diff.previous_run_id else "This is the first scan of these targets."),
+        Notice(compared if diff.previous_run_id else "This is the first run of these targets."),
         Stats(stats),
         Filters(ChangesQuery, ["change", "kind", "base"], {"base": "Compare with run ID"}),
         Table(changes[query.after : end], columns, empty="Nothing has changed.", wrap=True),
@@ -94,7 +94,9 @@ async def show_changes(context: Context, run_id: UUID) -> View:
 async def download_report(context: Context) -> Form:
     given = {name: values for name in FindingFilters.model_fields if (values := context.values.get(name))}
     scope = [
-        f"this {name}" if name in ("run", "target", "asset", "service") else f"{name} {', '.join(values)}"
+        f"this {name.removesuffix('_id')}"
+        if name in ("run", "target", "host_id", "service")
+        else f"{name} {', '.join(values)}"
         for name, values in given.items()
     ]
     formats = Field("format", help="", choices={name: name.upper() for name in ReportFormat}, default="html")

@@ -29,10 +29,10 @@ _CHANGE_COLUMNS: Final = (
 )
 
 
-@action("/inventory/assets/{asset_id:uuid}/rescan", Scope.RUNS_WRITE, "Rescan", "primary")
-async def rescan_asset(context: Context, asset_id: UUID) -> Form:
-    run = await rescans.plan_rescan(context.access.conn, context.access.workspace_id, asset_id)
-    return _confirm(context, run, Done("Rescan started.", f"/inventory/assets/{asset_id}"))
+@action("/inventory/hosts/{host_id:uuid}/rescan", Scope.RUNS_WRITE, "Rescan", "primary")
+async def rescan_host(context: Context, host_id: UUID) -> Form:
+    run = await rescans.plan_rescan(context.access.conn, context.access.workspace_id, host_id)
+    return _confirm(context, run, Done("Rescan started.", f"/inventory/hosts/{host_id}"))
 
 
 @action("/findings/{finding_id:uuid}/retest", Scope.RUNS_WRITE, "Retest")
@@ -46,13 +46,11 @@ def _confirm(context: Context, run: StartRun, done: Done) -> Form:
         await rescans.start_once(context.access.conn, run, context.access.audit_context(None))
         return done
 
-    return Form(
-        f"{run.name}, with the options of its last scan. No other host is scanned.", submit, fields=()
-    )
+    return Form(f"{run.name}, with the options of its last run. No other host is scanned.", submit, fields=())
 
 
-async def rescan_outcome(context: Context, asset_id: UUID) -> list[Block]:
-    rescan = await rescans.get_rescan(context.access.conn, context.access.workspace_id, asset_id)
+async def rescan_outcome(context: Context, host_id: UUID) -> list[Block]:
+    rescan = await rescans.get_rescan(context.access.conn, context.access.workspace_id, host_id)
     if rescan is None:
         return []
     run = Link("Latest run", f"/runs/{rescan.run_id}")

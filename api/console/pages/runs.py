@@ -1,4 +1,4 @@
-"""Console pages for scan runs, with a graph of their steps and actions such as cancelling."""
+"""Console pages for runs, with a graph of their steps and actions such as cancelling."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -82,7 +82,7 @@ async def list_runs(context: Context) -> View:
     table = Table(
         found.items,
         await load_run_columns(context, found.items),
-        empty="No runs yet. Start a scan to see its progress here.",
+        empty="No runs yet. Start a run to see its progress here.",
     )
     return View(
         "Runs",
@@ -240,7 +240,7 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
 
     async def submit(body: RerunRun) -> Done:
         rerun = await rest.rerun_run(context.access, run_id, rerun_responder(context), body)
-        return Done("Scan started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
+        return Done("Run started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
 
     steps = Field("from_step", choices={step.step_id: step.step_id for step in run.steps})
     text = f"Repeat “{run.name}” on {plural(run.targets_total, 'target')}."

@@ -1,4 +1,4 @@
-"""The console form that starts a scan. The form for schedules uses the same fields."""
+"""The console form that starts a run. The form for schedules uses the same fields."""
 
 from collections.abc import Mapping
 from typing import Annotated, Final, cast
@@ -60,7 +60,7 @@ async def describe_missing_programs(context: Context) -> str:
         return "None of this workspace's scan workers is online. Add one under System."
     tools = {step.tool_id for each in BUILTIN.values() for step in each.steps if step.is_optional}
     missing = sorted({PROGRAMS[tool][0].name for tool in tools if TOOLS[tool].toolset not in toolsets})
-    return f"Your online workers lack {', '.join(missing)}. Scans run without them." if missing else ""
+    return f"Your online workers lack {', '.join(missing)}. Runs skip them." if missing else ""
 
 
 async def load_scan_fields(context: Context) -> list[Field]:
@@ -75,7 +75,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
         Field("tags", "Target tags", ""),
         Field(
             "definition",
-            "Scan type",
+            "Definition",
             await describe_missing_programs(context),
             choices=definitions,
             default="domain_discovery",
@@ -132,7 +132,7 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
     }
 
 
-@action("/runs/new", Scope.RUNS_WRITE, "Start scan", "primary")
+@action("/runs/new", Scope.RUNS_WRITE, "Start run", "primary")
 async def start_scan(context: Context) -> Form:
     async def submit(body: ScanForm) -> object:
         first, *others = (*body.hosts, *body.tags) or ("",)
@@ -141,7 +141,7 @@ async def start_scan(context: Context) -> Form:
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )
-        return started if isinstance(started, Response) else Done("Scan started.", f"/runs/{started.run_id}")
+        return started if isinstance(started, Response) else Done("Run started.", f"/runs/{started.run_id}")
 
     text = "Enter targets, or select existing ones by tag or group. New targets are added to the workspace."
     return Form(text, submit, model=ScanForm, fields=await load_scan_fields(context))

@@ -92,7 +92,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
     facts = {
         "Timing": _timing(schedule),
         "Next run": schedule.next_firings[:1],
-        "Scan type": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
+        "Definition": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
         "Targets": await link_targets(context, run.targets),
         "Tags": run.tags,
         "If the last run is unfinished": humanize(schedule.spec.overlap),
@@ -126,7 +126,7 @@ async def create_schedule(context: Context) -> Form:
 
     fields = await _load_fields(context)
     return Form(
-        "Tags and groups are resolved each time the scan starts.", submit, model=ScheduleForm, fields=fields
+        "Tags and groups are resolved each time the run starts.", submit, model=ScheduleForm, fields=fields
     )
 
 
@@ -181,7 +181,7 @@ async def trigger_schedule(context: Context, schedule_id: UUID) -> Form:
     async def submit(body: ReasonRequest) -> Done:
         firing = await rest.trigger_schedule(context.access, schedule_id, body)
         if firing.run_id:
-            return Done("Scan started.", f"/runs/{firing.run_id}")
+            return Done("Run started.", f"/runs/{firing.run_id}")
         return Done(f"The run was {firing.outcome}. See the history for the reason.")
 
     return Form(f"Start “{schedule.name}” now?", submit)

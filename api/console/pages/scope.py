@@ -138,7 +138,7 @@ async def _load_policies(context: Context) -> list[Table]:
             [Column("Period", _describe_period), *common],
             title="Blackouts",
             note="Periods in which no scan job starts.",
-            empty="Scans may run at any time.",
+            empty="Runs may start at any time.",
             buttons=["/scope/blackouts/new", "/scope/blackouts/weekly"],
             actions=lambda row: [f"/scope/blackouts/{row.id}/delete"],
             wrap=True,
@@ -244,9 +244,7 @@ async def create_exclusion(context: Context) -> Form:
         await load_network_field(context, "Exclude it only in this network."),
         REASON,
     ]
-    return Form(
-        "Matching jobs stop now, and later scans skip it.", submit, model=ExclusionForm, fields=fields
-    )
+    return Form("Matching jobs stop now, and later runs skip it.", submit, model=ExclusionForm, fields=fields)
 
 
 @action("/scope/exclusions/{exclusion_id:uuid}/delete", Scope.POLICIES_WRITE, "Remove", "danger")
@@ -254,7 +252,7 @@ async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
     rows = {row.id: row for row in (await exclusions.list_exclusions(context.access)).items}
     exclusion = require_found(rows.get(exclusion_id), "exclusion", exclusion_id)
     return Form(
-        f"Allow scans of the {exclusion.kind} {exclusion.value} again?",
+        f"Allow scanning the {exclusion.kind} {exclusion.value} again?",
         lambda body: exclusions.delete_exclusion(context.access, exclusion_id, body.reason),
         "Exclusion removed.",
     )

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
+from api.advisories.routes import list_subjects
+from api.advisories.schemas import SubjectQuery
 from api.console.components import Filters, Link, Notice, Table, View
 from api.console.formatting import with_query
 from api.console.forms import validate
@@ -12,10 +14,8 @@ from api.console.pages.inventory import load_host_columns, load_service_columns
 from api.console.pages.runs import load_run_columns
 from api.console.pages.targets import load_target_columns
 from api.console.routing import Context, page
-from api.inventory.routes import list_assets, list_findings, list_services
+from api.inventory.routes import list_findings, list_hosts, list_services
 from api.inventory.schemas import FindingQuery, InventoryQuery
-from api.knowledge.routes import list_subjects
-from api.knowledge.schemas import SubjectQuery
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
@@ -24,7 +24,7 @@ from api.targets.schemas import TargetQuery
 from runlane.workspaces.api_keys import Scope
 
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
-    ("Hosts", Scope.INVENTORY_READ, "/inventory", "search", InventoryQuery, list_assets, load_host_columns),
+    ("Hosts", Scope.INVENTORY_READ, "/inventory", "search", InventoryQuery, list_hosts, load_host_columns),
     (
         "Open findings",
         Scope.INVENTORY_READ,
@@ -45,7 +45,7 @@ _LISTS: Final[Sequence[tuple[Any, ...]]] = (
     ),
     ("Targets", Scope.TARGETS_READ, "/targets", "search", TargetQuery, list_targets, load_target_columns),
     ("Runs", Scope.RUNS_READ, "/runs", "name", RunQuery, list_runs, load_run_columns),
-    ("Advisories", Scope.KNOWLEDGE_READ, "/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
+    ("Advisories", Scope.ADVISORIES_READ, "/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
 )
 
 

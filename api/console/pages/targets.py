@@ -47,7 +47,7 @@ def _scan_path(target: Target) -> str:
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that count open findings (one tile per severity), assets and services."""
+    """Build the dashboard tiles that count open findings (one tile per severity), hosts and services."""
     findings = [
         Stat(
             Severity(name),
@@ -56,9 +56,9 @@ def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = N
         )
         for name, count in reversed(list(summary.findings))
     ]
-    assets = Stat("Hosts", summary.assets, with_query("/inventory", target=target))
+    hosts = Stat("Hosts", summary.hosts, with_query("/inventory", target=target))
     services = Stat("Services", summary.services, with_query("/inventory/services", target=target))
-    return Stats([*findings, assets, services])
+    return Stats([*findings, hosts, services])
 
 
 async def load_target_columns(context: Context, targets: Sequence[Target]) -> list[Column]:
@@ -89,10 +89,10 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
         Column("Open findings", count_findings, "m"),
         Column(
             "Hosts",
-            lambda row: Link(getattr(summaries.get(row.id), "assets", 0), f"/inventory?target={row.id}"),
+            lambda row: Link(getattr(summaries.get(row.id), "hosts", 0), f"/inventory?target={row.id}"),
             "xs",
         ),
-        Column("Last scan", describe_last_scan, "s"),
+        Column("Last run", describe_last_scan, "s"),
     ]
 
 
@@ -179,7 +179,7 @@ async def edit_tags(context: Context, target_id: UUID) -> Form:
 
     tags = Field("add", "Tags", "Separated by commas.", default=target.tags)
     return Form(
-        f"Scans and schedules can select {target.value} by its tags.",
+        f"Runs and schedules can select {target.value} by its tags.",
         submit,
         "Tags saved.",
         model=UpdateTagsRequest,
@@ -196,5 +196,5 @@ async def delete_target(context: Context, target_id: UUID) -> Form:
         return Done("Target deleted.", "/targets")
 
     count = await count_assets(context.access.conn, context.access.workspace_id, target_id)
-    text = f"Delete {target.value}? Its {plural(count, 'asset')} and their findings will no longer be shown."
+    text = f"Delete {target.value}? Its {plural(count, 'host')} and their findings will no longer be shown."
     return Form(text, submit, fields=[], count=count)

@@ -78,7 +78,9 @@ async def invite_worker(context: Context) -> Form:
         networks = await list_networks(access.conn, access.workspace_id, PageRequest(MAX_LIMIT))
         if choices := {network.name: network.name for network in networks.items}:
             fields.insert(1, Field("network", choices=choices))
-    text = "You get one command to run on the scan host, which needs only outbound HTTPS to this server."
+    text = (
+        "You get one command to run on the worker's machine, which needs only outbound HTTPS to this server."
+    )
     return Form(text, submit, model=NewWorkerInvitation, fields=fields)
 
 

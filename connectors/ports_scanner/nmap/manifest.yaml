@@ -3,7 +3,7 @@ slug: nmap-container
 name: nmap in a container
 version: "7.93"
 category: ports_scanner
-fans_out: assets
+fans_out: hosts
 image: runlane-connector/nmap
 entrypoint: [/usr/bin/nmap]
 argv:

@@ -35,7 +35,7 @@ TITLES: Final = {
     "vulnerability.bulk_updated": "{vulnerabilities} findings triaged at once",
     "vulnerability": "Finding {verb}: {finding} on {endpoint}",
     "asset.discovered": "New host {value}",
-    "asset.stale": "No recent scan has confirmed the results for {value}",
+    "asset.stale": "No recent run has confirmed the results for {value}",
     "asset.service.discovered": "New service on {endpoint}",
     "asset.service": "Service on {endpoint} {verb}",
     "asset.port": "Port {port}/{protocol} {verb} on {host}",
@@ -63,7 +63,7 @@ TITLES: Final = {
     "worker.network": "Internal network worker {name} {verb}",
     "worker": "Worker {name} {verb}",
     "project.assets": "Project {name}: {assets} hosts {verb}",
-    "project.trigger": "New hosts in project {name} triggered a scan",
+    "project.trigger": "New hosts in project {name} triggered a run",
     "project.run": "Scan of project {name} {verb}",
     "project": "Project {name} {verb}",
     "work_item.emitted": "Work item {kind} reported {name}",
@@ -121,7 +121,7 @@ _UNKNOWN: Final = {
 }
 _PAGES: Final = {
     "api_key": "/keys",
-    "asset": "/inventory/assets/{}",
+    "asset": "/inventory/hosts/{}",
     "blackout": "/scope",
     "dead-letter": "/dead-letters/{}",
     "definition": "/definitions/{}",

@@ -45,7 +45,7 @@ class _Catalog(Branch):
     project: Final = automation.ProjectEvents()
     statistic: Final = automation.StatisticEvents()
     work_item: Final = work.WorkItemEvents()
-    knowledge: Final = knowledge.KnowledgeEvents()
+    advisory: Final = knowledge.AdvisoryEvents()
     notification: Final = delivery.NotificationEvents()
     integration: Final = delivery.IntegrationEvents()
     dead_letter: Final = delivery.DeadLetterEvents()

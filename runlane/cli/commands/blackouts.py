@@ -8,7 +8,7 @@ from runlane.cli.client import Json, open_client
 from runlane.cli.options import InNetwork, JsonFlag, Reason
 from runlane.cli.output import Column, print_all, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Manage time windows in which scans must not start.")
+app = typer.Typer(no_args_is_help=True, help="Manage time windows in which jobs must not start.")
 
 COLUMNS = (
     Column("ID", "id"), Column("TARGET", "target_id"), Column("TAG", "tag"),

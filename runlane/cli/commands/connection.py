@@ -61,9 +61,9 @@ def status(as_json: JsonFlag = False) -> None:
     counts = [f"{n} {name}" for name, n in get_field(found, "findings", dict[str, int]).items() if n]
     fields = [
         ("CONSOLE", found["console_url"]),
-        *((name.upper(), found[name]) for name in ("targets", "assets", "services")),
+        *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),
         ("OPEN RUNS", found["runs_open"]),
-        ("LAST SCAN", found["scanned_at"] or "never"),
+        ("LAST RUN", found["scanned_at"] or "never"),
         ("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"),
     ]
     print_resource(found, fields, as_json=as_json)

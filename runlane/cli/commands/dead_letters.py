@@ -1,4 +1,4 @@
-"""The `runlane admin dlq` commands, which manage dead letters."""
+"""The `runlane admin dead-letter` commands, which manage dead letters."""
 
 from typing import Annotated, Final
 

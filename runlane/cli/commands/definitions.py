@@ -37,7 +37,7 @@ def save(
 ) -> None:
     """Save a new version of a scan definition.
 
-    If the definition lists events under its `on` key, those events start the scan automatically.
+    If the definition lists events under its `on` key, those events start the run automatically.
     """
     with open_client() as client:
         saved = client.put(PATH, {"definition": read_definition(f"@{file.removeprefix('@')}")})

@@ -9,7 +9,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import InNetwork, JsonFlag, PlatformFlag, Reason
 from runlane.cli.output import Column, ScopedCollection, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Exclude hosts, networks and ports from scans.")
+app = typer.Typer(no_args_is_help=True, help="Exclude hosts, networks and ports from runs.")
 
 COLLECTION = ScopedCollection("exclusions", (
     Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("TARGET", "target_id"),
@@ -38,7 +38,7 @@ def create(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Exclude a domain, host, network or port from scans.
+    """Exclude a domain, host, network or port from runs.
 
     Matching jobs are skipped if they are pending, and cancelled if they are running.
     """

@@ -36,7 +36,7 @@ from runlane.cli.output import (
 from runlane.cli.reports import download_report, infer_format, require_writable, write_report
 from runlane.reports.formats import ReportFormat
 
-app = typer.Typer(no_args_is_help=True, help="List and triage vulnerabilities.")
+app = typer.Typer(no_args_is_help=True, help="List and triage findings.")
 exposure_app = typer.Typer(no_args_is_help=True, help="List services that run vulnerable versions.")
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
@@ -80,7 +80,7 @@ _EXPOSURES: Final = (
 )  # fmt: skip
 _FINDING_SECTIONS: Final = ("evidence", "description", "reproduction", "remediation")
 _NOT_FINDING_DETAILS: Final = (
-    *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "asset_id",
+    *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "host_id",
     "service_id", "host", "port", "url", "triage", "sources", "group_key",
 )  # fmt: skip
 
@@ -118,7 +118,7 @@ def list_findings(filters: Query, limit: Limit = 50, sort: Sort = None, as_json:
 @exposure_app.command("list")
 @_with_filters
 def list_exposures(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List the open findings that come from advisories. Load those with `runlane knowledge sync`."""
+    """List the open findings that come from advisories. Load those with `runlane advisory sync`."""
     print_list(Listing("/v1/findings", _EXPOSURES, limit, sort, as_json), {**filters, "kind": "exposure"})
 
 
@@ -183,7 +183,7 @@ def set_status(
 ) -> None:
     """Set the status of findings.
 
-    Use closed to stop tracking a finding without a verified fix. Later scans can change any status but
+    Use closed to stop tracking a finding without a verified fix. Later runs can change any status but
     accepted and false_positive.
     """
     _update(

@@ -1,4 +1,4 @@
-"""Commands for scan results: assets, services, URLs and screenshots."""
+"""Commands for scan results: hosts, services, URLs and screenshots."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ import typer
 from runlane.cli.client import ApiClient, Json, Query, console_url, get_field, open_client
 from runlane.cli.commands import rescans
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import AssetRef, JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import HostRef, JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
     Column,
     Listing,
@@ -46,10 +46,10 @@ class _List:
 
 
 _LISTS: Final = {
-    "asset": _List(
-        "/v1/assets",
+    "host": _List(
+        "/v1/hosts",
         "List discovered host names and IP addresses.",
-        (Column("ASSET", "value"), Column("ADDRESSES", "addresses"), Column("LAST SEEN", "last_seen")),
+        (Column("HOST", "value"), Column("ADDRESSES", "addresses"), Column("LAST SEEN", "last_seen")),
     ),
     "service": _List(
         "/v1/services",
@@ -82,46 +82,46 @@ _SERVICE_FIELDS: Final = (
 
 
 def build_app() -> typer.Typer:
-    """Build `runlane asset`, with a subgroup for each other type of scan result."""
+    """Build `runlane host`, with a subgroup for each other type of scan result."""
     app = typer.Typer(no_args_is_help=True, help="Browse discovered hosts, services, URLs and screenshots.")
-    groups = {"asset": app}
+    groups = {"host": app}
     for noun, resource in _LISTS.items():
         if noun not in groups:
             groups[noun] = typer.Typer(no_args_is_help=True, help=resource.help)
             app.add_typer(groups[noun], name=noun)
         groups[noun].command("list", help=resource.help)(_command(resource))
-    app.command("show")(show_asset)
-    app.command("rescan")(rescans.rescan_asset)
-    app.command("delete")(delete_asset)
+    app.command("show")(show_host)
+    app.command("rescan")(rescans.rescan_host)
+    app.command("delete")(delete_host)
     groups["screenshot"].command("download")(download_screenshot)
     groups["service"].command("show")(show_service)
     return app
 
 
-def delete_asset(
-    asset: AssetRef,
+def delete_host(
+    host: HostRef,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete an asset with its services, URLs, screenshots and findings. This cannot be undone."""
+    """Delete a host with its services, URLs, screenshots and findings. This cannot be undone."""
     with open_client() as client:
-        deleted = client.delete(f"/v1/assets/{client.resolve_asset(asset)}", reason)
-    print_result(deleted, f"Deleted asset {deleted['value']}.", as_json=as_json)
+        deleted = client.delete(f"/v1/hosts/{client.resolve_host(host)}", reason)
+    print_result(deleted, f"Deleted host {deleted['value']}.", as_json=as_json)
 
 
-def show_asset(asset: AssetRef, as_json: JsonFlag = False) -> None:
+def show_host(host: HostRef, as_json: JsonFlag = False) -> None:
     """Show a host with its open ports and open findings."""
     with open_client() as client:
-        scope = {"asset": client.resolve_asset(asset)}
-        found = next(client.items("/v1/assets", scope | {"gone": "true"}), None)
+        scope = {"host_id": client.resolve_host(host)}
+        found = next(client.items("/v1/hosts", scope | {"gone": "true"}), None)
         if found is None:
-            raise CommandError(f"Asset {asset!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset list")
+            raise CommandError(f"Host {host!r} not found.", ExitCode.NOT_FOUND, hint="runlane host list")
         services = list(client.items("/v1/services", scope | {"sort": "port"}))
         findings = list(client.items("/v1/findings", scope))
     if as_json:
         print_json(found | {"services": services, "findings": findings})
         return
-    found["console"] = console_url(f"/inventory/assets/{found['id']}")
+    found["console"] = console_url(f"/inventory/hosts/{found['id']}")
     print_details(found, ("id", "value", "addresses", "first_seen", "last_seen", "gone_at", "console"))
     for rows, columns in ((services, SERVICE_COLUMNS), (findings, FINDING_COLUMNS)):
         if rows:
@@ -155,7 +155,7 @@ def _resolve_service(client: ApiClient, text: str) -> str:
     ids = [str(row["id"]) for row in client.items("/v1/services", query)]
     if not ids:
         raise CommandError(
-            f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane asset service list"
+            f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane host service list"
         )
     if ids[1:]:
         note(f"Showing the most recently seen match. Other matches: {', '.join(ids[1:])}.")

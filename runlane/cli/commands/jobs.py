@@ -77,7 +77,7 @@ def list_jobs(
     worker: Annotated[
         str | None, typer.Option("--worker", help="Filter by scan worker (ID or ID suffix).")
     ] = None,
-    asset: Annotated[str | None, typer.Option("--asset", help="Filter by asset (ID or ID suffix).")] = None,
+    host: Annotated[str | None, typer.Option("--host", help="Filter by host (name or ID).")] = None,
     category: Annotated[str | None, typer.Option("--category", help="Filter by tool category.")] = None,
     limit: Limit = 50,
     sort: Sort = None,
@@ -86,10 +86,13 @@ def list_jobs(
     """List jobs, newest first."""
     query: dict[str, str | int | list[str]] = {"status": status or []}
     query |= without_none(step=step, tool=tool, category=category, retried="true" if retried else None)
-    for name, reference in {"run": run, "worker": worker, "asset": asset}.items():
+    for name, reference in {"run": run, "worker": worker}.items():
         if reference is not None:
             with open_client() as client:
                 query[name] = client.resolve(f"/v1/{name}s", reference)
+    if host is not None:
+        with open_client() as client:
+            query["host_id"] = client.resolve_host(host)
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
 

@@ -61,7 +61,7 @@ def _change(lane: str, verb: str, words: Mapping[bool, str], reason: str | None,
 
 @app.command("rebuild")
 def rebuild(as_json: JsonFlag = False) -> None:
-    """Recompute the asset and finding counts of all targets. Requires a platform key."""
+    """Recompute the host and finding counts of all targets. Requires a platform key."""
     with open_client() as client:
         result = client.post("/v1/platform/summaries/rebuild", {})
     print_result(result, f"Target summaries queued for a recount: {result['marked']}.", as_json=as_json)

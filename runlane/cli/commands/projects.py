@@ -1,4 +1,4 @@
-"""The `runlane asset project` commands."""
+"""The `runlane host project` commands."""
 
 from typing import Annotated, Final
 
@@ -17,7 +17,7 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Organize assets into projects by rules.")
+app = typer.Typer(no_args_is_help=True, help="Organize hosts into projects by rules.")
 
 PATH: Final = "/v1/projects"
 COLUMNS = (
@@ -25,8 +25,8 @@ COLUMNS = (
     Column("NAME", "name"), Column("VERSION", "version"), Column("BY", "created_by"),
     Column("CREATED", "created_at"),
 )  # fmt: skip
-ASSET_COLUMNS = (
-    Column("ID", "id"), Column("ASSET", "value"), Column("TARGET", "target_id"), Column("SINCE", "since"),
+HOST_COLUMNS = (
+    Column("ID", "id"), Column("HOST", "value"), Column("TARGET", "target_id"), Column("SINCE", "since"),
 )  # fmt: skip
 
 ProjectName = Annotated[str, typer.Argument(metavar="PROJECT", help="Project name, ID or @last.")]
@@ -42,7 +42,7 @@ Rules = Annotated[
 
 @app.command("create")
 def create(name: str, rule: Rules = None, as_json: JsonFlag = False) -> None:
-    """Create a project: a set of assets selected by rules. Matching assets are added in the background."""
+    """Create a project: a set of hosts selected by rules. Matching hosts are added in the background."""
     body: Json = {"name": name, "rules": _rules(rule)}
     with open_client() as client:
         created = client.post(PATH, body)
@@ -57,23 +57,23 @@ def list_projects(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = Fals
 
 @app.command("show")
 def show(project: ProjectName, as_json: JsonFlag = False) -> None:
-    """Show a project with its rules and asset count."""
+    """Show a project with its rules and host count."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve_name(PATH, project)}")
     if as_json:
         print_json(found)
     else:
         rules = ", ".join(f"{rule['kind']}={rule['value']}" for rule in get_field(found, "rules", list[Json]))
-        fields = [(key.upper(), found[key]) for key in ("id", "name", "version", "assets")]
+        fields = [(key.upper(), found[key]) for key in ("id", "name", "version", "hosts")]
         print_fields([*fields, ("RULES", rules)])
 
 
-@app.command("assets")
-def assets(project: ProjectName, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List a project's current assets."""
+@app.command("hosts")
+def hosts(project: ProjectName, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List a project's current hosts."""
     with open_client() as client:
-        path = f"{PATH}/{client.resolve_name(PATH, project)}/assets"
-    print_list(Listing(path, ASSET_COLUMNS, limit, sort, as_json))
+        path = f"{PATH}/{client.resolve_name(PATH, project)}/hosts"
+    print_list(Listing(path, HOST_COLUMNS, limit, sort, as_json))
 
 
 @app.command("update")
@@ -94,7 +94,7 @@ def update(
 
 @app.command("delete")
 def delete(project: ProjectName, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Delete a project but keep its assets and runs."""
+    """Delete a project but keep its hosts and runs."""
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve_name(PATH, project)}", reason)
     print_result(result, f"Deleted project {result['name']}.", as_json=as_json)

@@ -1,4 +1,4 @@
-"""The `runlane asset rescan` and `runlane finding retest` commands."""
+"""The `runlane host rescan` and `runlane finding retest` commands."""
 
 from typing import Annotated, Final
 
@@ -6,7 +6,7 @@ import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import ExitCode
-from runlane.cli.options import AssetRef, JsonFlag
+from runlane.cli.options import HostRef, JsonFlag
 from runlane.cli.output import escape_controls, note, print_json, print_rows
 from runlane.cli.reports import CHANGE_COLUMNS
 
@@ -21,10 +21,10 @@ _EXIT_CODES: Final = {
 }
 
 
-def rescan_asset(asset: AssetRef, timeout: Timeout = None, as_json: JsonFlag = False) -> None:
+def rescan_host(host: HostRef, timeout: Timeout = None, as_json: JsonFlag = False) -> None:
     """Scan one host again and show what changed. Exit codes: 0 complete, 7 incomplete, 124 timed out."""
     with open_client() as client:
-        rescan, state = _run(client, f"/v1/assets/{client.resolve_asset(asset)}", "rescan", timeout)
+        rescan, state = _run(client, f"/v1/hosts/{client.resolve_host(host)}", "rescan", timeout)
     problems = get_field(rescan, "problems", list[str]) if state["closed_at"] else ["It has not finished."]
     if as_json:
         print_json(rescan)

@@ -40,7 +40,7 @@ from runlane.cli.reports import CHANGE_COLUMNS, describe_summary
 from runlane.core import names
 
 app = typer.Typer(
-    no_args_is_help=True, help="Start, watch and control scan runs, or import other scanners' results."
+    no_args_is_help=True, help="Start, watch and control runs, or import other scanners' results."
 )
 
 PATH = "/v1/runs"
@@ -91,7 +91,7 @@ def start(
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Start a scan of the selected targets, groups and tags."""
+    """Start a run of the selected targets, groups and tags."""
     target = [*(values or ()), *(target or ())]
     with open_client() as client:
         body = new_run(definition, options) | selection(client, target, tag)
@@ -154,9 +154,9 @@ def diff(
     other: Annotated[str | None, typer.Argument(help="A second run to compare it with.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the assets, services and findings that a run found to be new, changed or gone.
+    """Show the hosts, services and findings that a run found to be new, changed or gone.
 
-    With one run, each result is compared with its state in the last scan that covered it. With two runs, the
+    With one run, each result is compared with its state in the last run that covered it. With two runs, the
     newer run is compared with the older one.
     """
     with open_client() as client:
@@ -168,7 +168,7 @@ def diff(
     elif changes := get_field(found, "changes", list[Json]):
         print_rows(changes, CHANGE_COLUMNS)
     else:
-        note("The run found no changes to assets, services or findings.")
+        note("The run found no changes to hosts, services or findings.")
     if state["closed_at"] is None:
         note("warning: The run has not finished, so it may still find more changes.")
     for line in describe_summary(state):

@@ -85,10 +85,10 @@ def scan(
     state: StateDir = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Scan hosts and show their findings and the changes since the last scan.
+    """Scan hosts and show their findings and the changes since the last run.
 
-    Uses the running installation, or starts a local one for the duration of the scan.
-    Exit codes: 0 success, 7 the scan failed or --fail-on cannot tell, 9 cancelled, 10 --fail-on matched.
+    Uses the running installation, or starts a local one for the duration of the run.
+    Exit codes: 0 success, 7 the run failed or --fail-on cannot tell, 9 cancelled, 10 --fail-on matched.
     """
     from runlane.cli.scan import run_scan
     from runlane.cli.scan_request import parse_request

@@ -30,7 +30,7 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Schedule recurring scans.")
+app = typer.Typer(no_args_is_help=True, help="Schedule recurring runs.")
 
 PATH: Final = "/v1/schedules"
 COLUMNS = (
@@ -122,9 +122,9 @@ def update(
 
 @app.command("run")
 def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Start a scheduled scan now, even if the schedule is paused.
+    """Start a scheduled run now, even if the schedule is paused.
 
-    If the previous scan is still running, the schedule's overlap policy applies. For example, the policy may
+    If the previous run is still running, the schedule's overlap policy applies. For example, the policy may
     skip the new scan.
     """
     with open_client() as client:

@@ -1,4 +1,4 @@
-"""The `runlane run stats` and `runlane asset summary` commands."""
+"""The `runlane run stats` and `runlane host summary` commands."""
 
 from typing import Annotated, Final
 
@@ -46,7 +46,7 @@ def summary(
 
 
 def _summary_fields(found: Json) -> list[tuple[str, object]]:
-    names = ("value", "targets", "assets", "ports", "services")
+    names = ("value", "targets", "hosts", "ports", "services")
     pairs = [(name, found[name]) for name in names if name in found]
     pairs += [
         (f"{severity} findings", count)

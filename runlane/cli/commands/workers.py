@@ -62,7 +62,7 @@ def invite(
             created = dict(client.post("/v1/worker-invitations", body))
     for warning in created["warnings"]:
         note(f"warning: {warning}")
-    message = f"Run this on the scan host within {hours} h. It enrolls one worker and cannot be shown again."
+    message = f"Run this on the worker's machine within {hours} h. It enrolls one worker and is shown once."
     print_created(created, created["command"], message, as_json=as_json)
 
 

@@ -24,7 +24,7 @@ _MAX_TECHNOLOGY: Final = 200
 
 
 class RuleKind(StrEnum):
-    """The property of an asset that a project's membership rule tests."""
+    """The property of a host that a project's membership rule tests."""
 
     DOMAIN = "domain"
     """The asset's name is this domain or one of its subdomains."""

@@ -68,7 +68,7 @@ class ProjectRow:
 @dataclass(frozen=True, slots=True)
 class ProjectWithRules(ProjectRow):
     rules: list[MembershipRule]
-    assets: int
+    hosts: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +201,7 @@ async def _fetch_project(
     if lock:
         statement = statement.with_for_update(key_share=True)
     project = await query.fetch_optional(conn, statement, ProjectRow)
-    return require_found(project, "project", project_id, "List projects with `runlane asset project list`.")
+    return require_found(project, "project", project_id, "List projects with `runlane host project list`.")
 
 
 async def _save_next_version(conn: Connection, project: ProjectRow, **values: object) -> ProjectRow:
@@ -213,7 +213,7 @@ async def _load_details(conn: Connection, project: ProjectRow) -> ProjectWithRul
     statement = select(project_scopes).where(_in_project(project_scopes, project)).order_by("kind", "value")
     rules = await query.fetch_all(conn, statement, MembershipRule)
     asset_count = await query.count(conn, project_assets, _in_project(project_assets, project))
-    return ProjectWithRules(**asdict(project), rules=rules, assets=asset_count)
+    return ProjectWithRules(**asdict(project), rules=rules, hosts=asset_count)
 
 
 async def _emit(

@@ -87,7 +87,7 @@ WITH due AS (
   INSERT INTO daily_statistics (workspace_id, metric, day, value)
   SELECT c.id, gauge.metric, c.day, coalesce(gauge.value, 0)
   FROM counted c CROSS JOIN LATERAL (VALUES
-    ('live.targets', c.targets), ('live.assets', c.assets), ('live.ports', c.ports),
+    ('live.targets', c.targets), ('live.hosts', c.assets), ('live.ports', c.ports),
     ('live.services', c.services), ('live.findings.info', c.info), ('live.findings.low', c.low),
     ('live.findings.medium', c.medium), ('live.findings.high', c.high),
     ('live.findings.critical', c.critical)) AS gauge (metric, value)

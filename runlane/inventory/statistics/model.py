@@ -24,8 +24,8 @@ MAX_DAYS: Final = 400
 EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
     {
         "target.created": "targets.created",
-        "asset.discovered": "assets.discovered",
-        "asset.disappeared": "assets.disappeared",
+        "asset.discovered": "hosts.discovered",
+        "asset.disappeared": "hosts.disappeared",
         "asset.port.opened": "ports.opened",
         "asset.port.closed": "ports.closed",
         "asset.service.discovered": "services.discovered",
@@ -91,7 +91,7 @@ def _expand_severities(metrics: Iterable[str]) -> Iterable[str]:
         )
 
 
-_GAUGES: Final = ("live.targets", "live.assets", "live.ports", "live.services", "live.findings")
+_GAUGES: Final = ("live.targets", "live.hosts", "live.ports", "live.services", "live.findings")
 
 METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(
     dict.fromkeys(_expand_severities(EVENT_COUNTERS.values()), StatisticKind.COUNTER)

@@ -32,7 +32,7 @@ TARGETS_PER_RUN: Final = 1_000
 class SummaryRow:
     """Counts of the current inventory, and of open findings by severity."""
 
-    assets: int
+    hosts: int
     ports: int
     services: int
     info: int
@@ -257,7 +257,7 @@ async def rebuild_all(conn: Connection) -> int:
 
 
 _COLUMNS: Final = """
-  coalesce(s.assets, 0) AS assets, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
+  coalesce(s.assets, 0) AS hosts, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
   coalesce(s.findings_info, 0) AS info, coalesce(s.findings_low, 0) AS low,
   coalesce(s.findings_medium, 0) AS medium, coalesce(s.findings_high, 0) AS high,
   coalesce(s.findings_critical, 0) AS critical
@@ -275,8 +275,11 @@ WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.deleted_at IS NULL
 """
 
 _TOTALS: Final = ", ".join(
-    f"coalesce(sum(s.{name}) FILTER (WHERE t.is_outermost), 0)::bigint AS {name.removeprefix('findings_')}"
-    for name in ("assets", "ports", "services", *(f"findings_{severity}" for severity in RecordSeverity))
+    f"coalesce(sum(s.{column}) FILTER (WHERE t.is_outermost), 0)::bigint AS {name}"
+    for name, column in (
+        {"hosts": "assets", "ports": "ports", "services": "services"}
+        | {severity: f"findings_{severity}" for severity in RecordSeverity}
+    ).items()
 )
 
 _WORKSPACE_SUMMARY: Final = f"""

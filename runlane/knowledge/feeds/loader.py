@@ -163,7 +163,7 @@ def _digest_files(root: Path, by_content: bool) -> str:
 async def _lock_feed(conn: Connection, item_id: UUID) -> FeedRow:
     statement = select(feeds).where(feeds.c.item_id == item_id).with_for_update()
     if (feed := await query.fetch_optional(conn, statement, FeedRow)) is None:
-        detail = "This item is not the feed's current load. Start one with `runlane knowledge sync`."
+        detail = "This item is not the feed's current load. Start one with `runlane advisory sync`."
         raise Forbidden(detail, code="feed.not_requested")
     return feed
 

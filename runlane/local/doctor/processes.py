@@ -124,7 +124,7 @@ async def check_scan_workers(settings: Settings) -> list[CheckResult]:
         return [CheckResult("scan workers", CheckLevel.OK, f"{online} online")]
     return [
         CheckResult(
-            "scan workers", CheckLevel.WARN, "None is online, so scans wait. Start `runlane worker scan`."
+            "scan workers", CheckLevel.WARN, "None is online, so runs wait. Start `runlane worker scan`."
         )
     ]
 

@@ -22,8 +22,8 @@ import dns.name
 
 from runlane.local.lab.content import ICON_PATH, Origin, linked_paths, render_response
 from runlane.local.lab.manifest import (
-    ExpectedAsset,
     ExpectedFinding,
+    ExpectedHost,
     ExpectedService,
     ExpectedUrl,
     ExpectedWebService,
@@ -88,7 +88,7 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
         base=base.cidr,
         networks=base.networks if scenario.machine(IPV6_HOST).listeners else (base.cidr,),
         ports=scenario.ports,
-        assets=tuple(_asset(zone, name, zones[zone.origin], base) for zone, name in names),
+        hosts=tuple(_asset(zone, name, zones[zone.origin], base) for zone, name in names),
         services=tuple(_service(endpoint) for endpoint in endpoints),
         web=tuple(_web_service(origin, dict(web)) for origin, _ in web),
         urls=tuple(url for origin, server in web for url in _crawl(origin, server)),
@@ -112,12 +112,12 @@ def _resolve_host(zone: Zone, name: DnsName) -> int | None:
     return _resolve_host(zone, next(other for other in zone.names if other.label == name.alias))
 
 
-def _asset(zone: Zone, name: DnsName, data: ZoneData, base: BaseNetwork) -> ExpectedAsset:
+def _asset(zone: Zone, name: DnsName, data: ZoneData, base: BaseNetwork) -> ExpectedHost:
     owner = owner_name(name.label, zone.origin)
     sets = data.nodes[dns.name.from_text(owner)]
     records = {kind.name: tuple(sorted(rdata.to_text() for rdata in rrset)) for kind, rrset in sets.items()}
     host = _resolve_host(zone, name)
-    return ExpectedAsset(owner, None if host is None else base.address(host), records)
+    return ExpectedHost(owner, None if host is None else base.address(host), records)
 
 
 def _service(endpoint: _Endpoint) -> ExpectedService:

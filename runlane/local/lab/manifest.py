@@ -6,7 +6,7 @@ from http import HTTPStatus
 
 
 @dataclass(frozen=True, slots=True)
-class ExpectedAsset:
+class ExpectedHost:
     """A host name that a scan of the lab must find."""
 
     name: str
@@ -65,7 +65,7 @@ class Inventory:
     The `*_key` functions of this module build the strings.
     """
 
-    assets: set[str] = field(default_factory=set)
+    hosts: set[str] = field(default_factory=set)
     services: set[str] = field(default_factory=set)
     web: set[str] = field(default_factory=set)
     urls: set[str] = field(default_factory=set)
@@ -73,7 +73,7 @@ class Inventory:
     screenshots: set[str] = field(default_factory=set)
 
     def keys(self) -> set[str]:
-        return self.assets | self.services | self.web | self.urls | self.findings | self.screenshots
+        return self.hosts | self.services | self.web | self.urls | self.findings | self.screenshots
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +86,8 @@ class LabManifest:
     networks: tuple[str, ...]
     """The CIDRs that the scan must be allowed to contact."""
     ports: tuple[int, ...]
-    """The ports to scan on every asset, in ascending order."""
-    assets: tuple[ExpectedAsset, ...]
+    """The ports to scan on every host, in ascending order."""
+    hosts: tuple[ExpectedHost, ...]
     services: tuple[ExpectedService, ...]
     web: tuple[ExpectedWebService, ...]
     urls: tuple[ExpectedUrl, ...]
@@ -106,7 +106,7 @@ class LabManifest:
 
     def inventory(self) -> Inventory:
         return Inventory(
-            assets={asset_key(asset.name) for asset in self.assets},
+            hosts={host_key(asset.name) for asset in self.hosts},
             services={service_key(service.host, service.port, service.protocol) for service in self.services},
             web={web_key(web.url, web.status) for web in self.web},
             urls={url_key(page.url) for page in self.urls},
@@ -133,8 +133,8 @@ def compare(manifest: LabManifest, inventory: Inventory) -> InventoryDiff:
     return InventoryDiff(missing=sorted(expected - found - optional), unexpected=sorted(found - expected))
 
 
-def asset_key(name: str) -> str:
-    return f"asset {name}"
+def host_key(name: str) -> str:
+    return f"host {name}"
 
 
 def service_key(host: str, port: int, protocol: str) -> str:

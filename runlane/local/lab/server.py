@@ -98,7 +98,7 @@ async def _start(stack: AsyncExitStack, scenario: Scenario, base: BaseNetwork, l
     certificates = CertificateFactory(datetime.now(UTC))
     for machine in scenario.machines:
         address = base.address(machine.host)
-        names = tuple(sorted(asset.name for asset in manifest.assets if asset.address == address))
+        names = tuple(sorted(asset.name for asset in manifest.hosts if asset.address == address))
         for listener in machine.listeners:
             tls = certificates.server_context(listener.certificate, names) if listener.certificate else None
             server = create_server(listener, lab.hits, latency_s, tls)

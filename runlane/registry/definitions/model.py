@@ -89,7 +89,7 @@ class Trigger(StrictModel):
     def _check_event(cls, event: str) -> str:
         if event != REQUEST and event not in TRIGGER_EVENTS:
             known = ", ".join((REQUEST, *TRIGGER_EVENTS))
-            raise ValueError(f"Event {event[:64]!r} cannot trigger a scan. Use one of: {known}")
+            raise ValueError(f"Event {event[:64]!r} cannot trigger a run. Use one of: {known}")
         return event
 
     @property

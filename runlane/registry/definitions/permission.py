@@ -31,7 +31,7 @@ def check_permission(steps: Iterable[StepDefinition], *, may_intrude: bool) -> b
         if causes and not may_intrude:
             detail = (
                 f"Step '{step.step_id}' may change its targets through {causes[0]}, so it needs the "
-                f"permission '{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it or to start the scan."
+                f"permission '{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it or to start the run."
             )
             raise Forbidden(detail, code="run.intrusive")
         if causes:

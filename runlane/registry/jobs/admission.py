@@ -207,7 +207,7 @@ CROSS JOIN LATERAL (
 WHERE r.run_id = $1 AND r.target_id > $3
 ORDER BY r.target_id
 LIMIT $4""",
-    FanOut.ASSETS: f"""
+    FanOut.HOSTS: f"""
 SELECT a.id AS subject_id, t.id AS target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec,
        a.addresses,
@@ -343,7 +343,7 @@ def _split_by_address(subject: Record | dict[str, Any]) -> list[dict[str, Any]]:
 
 async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Record]:
     subjects: Sequence[Record | dict[str, Any]] = rows
-    if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
+    if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.HOSTS:
         if step["tool_id"] == "nmapprobe":
             subjects = await add_scanned_addresses(conn, step, rows)
         scans = [subject for row in subjects for subject in _split_by_address(row)]

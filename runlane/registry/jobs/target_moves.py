@@ -71,7 +71,7 @@ async def move_target(
     parse_target(target.value, space.cidrs, is_bound=space.is_bound)
     if await query.fetch_values(conn, OPEN_RUNS, workspace_id, target_id) != runs:
         raise Conflict(
-            f"Target '{target.value}' cannot be moved while a scan of it is starting or ending. Try again.",
+            f"Target '{target.value}' cannot be moved while a run on it is starting or ending. Try again.",
             code="target.busy",
         )
     live_jobs = await _lock_nowait(conn, target_id, _LOCK_LIVE_JOBS, runs, target_id)

@@ -76,7 +76,7 @@ class JobSummary:
     status: JobStatus
     priority: int
     target_id: UUID | None
-    asset_id: UUID | None
+    host_id: UUID | None
     service_id: UUID | None
     host: str | None
     port: int | None
@@ -100,7 +100,11 @@ class JobDetails(JobSummary):
 
 
 _JOB_COLUMNS: Final = query.columns(
-    jobs, JobSummary, host=jobs.c.spec["host"].as_string(), port=jobs.c.spec["port"].as_integer()
+    jobs,
+    JobSummary,
+    host_id=jobs.c.asset_id,
+    host=jobs.c.spec["host"].as_string(),
+    port=jobs.c.spec["port"].as_integer(),
 )
 
 

@@ -152,7 +152,7 @@ async def rerun_job(
         )
     if job.asset_id is None and job.subject_id != job.target_id:
         raise Conflict(
-            f"The target or asset of job '{job_id}' was deleted. Start a new run.", code="job.no_target"
+            f"The target or host of job '{job_id}' was deleted. Start a new run.", code="job.no_target"
         )
     run = await lock_run(conn, workspace_id, job.run_id)
     if not merge_only:
@@ -368,7 +368,7 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
 
 def _refuse_import(run: LockedRun) -> None:
     if run.kind == names.IMPORT_KIND:
-        detail = f"Run '{run.id}' imported a file and cannot be rerun. Import it again, or start a scan."
+        detail = f"Run '{run.id}' imported a file and cannot be rerun. Import it again, or start a run."
         raise Conflict(detail, code="run.imported")
 
 

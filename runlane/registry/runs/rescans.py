@@ -118,7 +118,7 @@ WHERE workspace_id = $1 AND service_id = $2 AND p.product = $3
 async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> StartRun:
     """Build a run that repeats an asset's latest scan, or else the default one, for that host alone.
 
-    It also covers the ports that are known to be open. Raises `asset.not_found`.
+    It also covers the ports that are known to be open. Raises `host.not_found`.
     """
     asset = await _get_asset(conn, workspace_id, asset_id)
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, asset_id, Category.PORTS_SCANNER)
@@ -145,11 +145,11 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
         Conflict: `finding.not_retestable`, the options of the connector that reported it are no longer known.
     """
     finding = await get_finding(conn, workspace_id, finding_id)
-    asset = await _get_asset(conn, workspace_id, finding.asset_id)
+    asset = await _get_asset(conn, workspace_id, finding.host_id)
     # An exposure has no tool: it follows from the service's version.
     tool_id = {None: "nmapprobe", "nmap": "nmapcheck"}.get(finding.tool_id, str(finding.tool_id))
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
-        _EARLIER_SCAN, workspace_id, finding.asset_id, Category.PORTS_SCANNER
+        _EARLIER_SCAN, workspace_id, finding.host_id, Category.PORTS_SCANNER
     )
     run = await _copy_scan(conn, asset, earlier)
     dns = {"resolver": s.config["resolver"] for s in run.definition.steps if "resolver" in s.config}  # noqa: B035
@@ -191,7 +191,7 @@ async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tu
 
 
 async def get_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Rescan | None:
-    """Return the outcome of an asset's latest rescan, if any. Raises `asset.not_found`."""
+    """Return the outcome of an asset's latest rescan, if any. Raises `host.not_found`."""
     await _get_asset(conn, workspace_id, asset_id)
     run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, asset_id)
     if run is None:
@@ -247,7 +247,7 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
 
 async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Record:
     row = await conn.fetchrow(_ASSET, workspace_id, asset_id)
-    return require_found(row, "asset", asset_id, "List assets with `runlane asset list`.")
+    return require_found(row, "host", asset_id, "List hosts with `runlane host list`.")
 
 
 async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:

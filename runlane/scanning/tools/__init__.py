@@ -62,14 +62,14 @@ class ProcessMode(StrEnum):
 
 
 class FanOut(StrEnum):
-    """The kind of object that a tool scans: targets, assets, services or web services.
+    """The kind of object that a tool scans: targets, hosts, services or web services.
 
-    For example, a tool that scans assets gets one job per asset.
+    For example, a tool that scans hosts gets one job per host.
     """
 
     TARGETS = "targets"
-    ASSETS = "assets"
-    SERVICES = "services"  # open ports of assets
+    HOSTS = "hosts"
+    SERVICES = "services"  # open ports of hosts
     WEB_SERVICES = "web_services"  # services that responded to HTTP
 
 
@@ -148,14 +148,14 @@ _ALL: Final = (
     Tool(
         "portprobe",
         Category.PORTS_SCANNER,
-        FanOut.ASSETS,
+        FanOut.HOSTS,
         timeout_s=300,
         parallelism=25,
         shares_addresses=True,
     ),
-    Tool("dnscheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25, names_only=True),
+    Tool("dnscheck", Category.VULNERABILITIES, FanOut.HOSTS, timeout_s=120, parallelism=25, names_only=True),
     Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
-    Tool("udpcheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25),
+    Tool("udpcheck", Category.VULNERABILITIES, FanOut.HOSTS, timeout_s=120, parallelism=25),
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
@@ -168,7 +168,7 @@ _ALL: Final = (
         max_batch=100,
         rate_control=RateControl.PASSIVE,
     ),
-    _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
+    _per_batch("naabu", Category.PORTS_SCANNER, FanOut.HOSTS, timeout_s=300, toolset=Toolset.NAABU),
     _per_batch(
         "httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX, min_batch=25
     ),
@@ -196,8 +196,8 @@ _ALL: Final = (
         toolset=Toolset.SUBFINDER,
         rate_control=RateControl.PASSIVE,
     ),
-    _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
-    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.ASSETS, shares_addresses=True),
+    _per_job("nmap", Category.PORTS_SCANNER, FanOut.HOSTS, timeout_s=300, toolset=Toolset.NMAP),
+    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.HOSTS, shares_addresses=True),
     _nmap_follow_up("nmapcheck", Category.VULNERABILITIES, FanOut.SERVICES),
     Tool(
         "screenshot",

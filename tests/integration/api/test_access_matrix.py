@@ -38,8 +38,8 @@ SCOPE_FAMILIES = {
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
-    "inventory": "assets services urls findings screenshots report statistics workspace",
-    "knowledge": "knowledge",
+    "inventory": "hosts services urls findings screenshots report statistics workspace",
+    "advisories": "advisories",
     "events": "events dead-letters",
     "notifications": "notifications",
     "integrations": "integrations deliveries",
@@ -56,7 +56,7 @@ ADMIN_SCOPES = {
     "platform": "platform:admin",
 }
 PATH_SCOPES = {
-    "POST /v1/assets/{asset_id}/rescan": "runs:write",
+    "POST /v1/hosts/{host_id}/rescan": "runs:write",
     "POST /v1/findings/{finding_id}/retest": "runs:write",
     "/v1/jobs/{job_id}/remerge": "runs:write",
     "/v1/jobs/{job_id}/rerun": "runs:write",
@@ -70,7 +70,7 @@ TOOL_ROUTES = {
     "list_work_items": ("GET", "/v1/work-items"),
     "get_work_item": ("GET", "/v1/work-items/{item_id}"),
     "retry_work_item": ("POST", "/v1/work-items/{item_id}/retry"),
-    "search_knowledge": ("GET", "/v1/knowledge/search"),
+    "search_advisories": ("GET", "/v1/advisories/search"),
     "list_findings": ("GET", "/v1/findings"),
     "get_finding": ("GET", "/v1/findings/{finding_id}"),
     "list_services": ("GET", "/v1/services"),
@@ -87,7 +87,7 @@ REFERENCES = {
     "target": "target_id",
     "target_id": "target_id",
     "targets": "target_id",
-    "asset": "asset_id",
+    "host_id": "host_id",
     "worker": "worker_id",
 }
 """The resource that a body field or query parameter of this name refers to."""
@@ -140,7 +140,7 @@ async def call(
 async def call_tool(http: httpx2.AsyncClient, tool: str, ids: Mapping[str, str]) -> httpx2.Response:
     path = TOOL_ROUTES[tool][1]
     arguments = {"id": ids[path.partition("{")[2].partition("}")[0]]} if "{" in path else {}
-    if tool == "search_knowledge":
+    if tool == "search_advisories":
         arguments = {"q": ids["subject"]}
     params = {"name": tool, "arguments": arguments}
     message = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params}

@@ -124,7 +124,7 @@ async def test_mcp_tools(api: ApiHarness, caller: Caller, fuzzing: ModuleType) -
     for path in fuzzing.MCP_BODIES:
         tool = path.removeprefix(names.MCP_PATH).lstrip("/")
         resource_id = ids.get(f"{tool.rpartition('_')[2]}_id")
-        by_tool: dict[str, Any] = {"": envelope, "search_knowledge": {"q": "a"}}
+        by_tool: dict[str, Any] = {"": envelope, "search_advisories": {"q": "a"}}
         working = {"id": resource_id} if resource_id else by_tool.get(tool, {})
         for request in generator.generate("POST", path, {}, working):
             content = request.content

@@ -159,7 +159,7 @@ async def test_workspace_uploads_one_file_at_a_time(
         first = tasks.create_task(caller.http.post("/v1/imports", content=stalled_body(started)))
         await started.wait()
 
-        for path in ("/v1/imports", "/v1/knowledge/uploads"):
+        for path in ("/v1/imports", "/v1/advisories/uploads"):
             assert_problem(await caller.http.post(path, content=NMAP_XML), 429, "workspace.busy")
         assert_problem(await other.http.post("/v1/imports", content=b"<a>"), 422, "import.malformed")
         first.cancel()
@@ -296,10 +296,10 @@ async def test_costly_import_is_rejected(
 
 async def test_costly_pack_is_rejected(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runlane.knowledge.pack.COMPILE_CPU_LIMIT_S", 0.1)
-    response = await caller.http.post("/v1/knowledge/settings", json={"pack": costly_pack(20)})
+    response = await caller.http.post("/v1/advisories/settings", json={"pack": costly_pack(20)})
 
-    assert "CPU seconds" in str(assert_problem(response, 422, "knowledge.pack")["detail"])
-    assert (await caller.http.get("/v1/knowledge")).json()["pack"] == "security"
+    assert "CPU seconds" in str(assert_problem(response, 422, "advisory.pack")["detail"])
+    assert (await caller.http.get("/v1/advisories")).json()["pack"] == "security"
 
 
 async def test_workers_have_a_quota_per_workspace(api: ApiHarness) -> None:

@@ -70,7 +70,7 @@ async def test_event_contains_request_and_response_fields(caller: Caller, pool: 
         "resource_id": created.json()["id"],
         "reason": None,
         "changes": PROJECT,
-        "metadata": {"name": "shops", "assets": 0},
+        "metadata": {"name": "shops", "hosts": 0},
         "truncated": False,
     }
     assert rows[1]["data"]["changes"] == {"name": "stores"}
@@ -173,7 +173,7 @@ async def test_oversized_request_event_is_truncated(
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.created'")
     size = len(json.dumps(rules, separators=(",", ":")))
     assert data["changes"] == {"name": "shops", "rules": {"bytes": size}}
-    assert data["metadata"] == {"name": "shops", "assets": 0}
+    assert data["metadata"] == {"name": "shops", "hosts": 0}
     assert data["truncated"] is True
 
 

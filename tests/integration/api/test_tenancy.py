@@ -79,7 +79,7 @@ LISTS = {
     "/v1/targets": 1,
     "/v1/runs": 1,
     "/v1/jobs": 1,
-    "/v1/assets": 2,  # the target's own name is one
+    "/v1/hosts": 2,  # the target's own name is one
     "/v1/services": 1,
     "/v1/urls": 1,
     "/v1/findings": 4,
@@ -117,7 +117,7 @@ async def test_resources_of_another_workspace_are_404(ours: Tenant, theirs: Tena
 async def test_filters_by_ids_of_another_workspace_find_nothing(ours: Tenant, theirs: Tenant) -> None:
     for path in (
         f"/v1/jobs?run={theirs.run}",
-        f"/v1/assets?target={theirs.target}",
+        f"/v1/hosts?target={theirs.target}",
         f"/v1/services?run={theirs.run}",
         f"/v1/urls?target={theirs.target}",
         f"/v1/findings?target={theirs.target}",
@@ -131,7 +131,7 @@ async def test_inventory_lists_return_sorted_and_filtered_details(ours: Tenant) 
     service = (await http.get("/v1/services")).json()["items"][0]
     worst_first = (await http.get("/v1/findings?sort=-severity")).json()["items"]
     some = (await http.get("/v1/findings?severity=high&severity=low&status=open")).json()["items"]
-    asset = (await http.get("/v1/assets?sort=value")).json()["items"][0]
+    asset = (await http.get("/v1/hosts?sort=value")).json()["items"][0]
 
     assert (service["host"], service["port"], service["technologies"]) == (
         "app.lab.test",
@@ -146,7 +146,7 @@ async def test_inventory_lists_return_sorted_and_filtered_details(ours: Tenant) 
 async def test_asset_without_services_is_listed(ours: Tenant, pool: Pool) -> None:
     await pool.execute("DELETE FROM asset_services")
 
-    assert len((await ours.caller.http.get("/v1/assets")).json()["items"]) == LISTS["/v1/assets"]
+    assert len((await ours.caller.http.get("/v1/hosts")).json()["items"]) == LISTS["/v1/hosts"]
 
 
 async def test_gone_inventory_is_listed_only_on_request(ours: Tenant, pool: Pool) -> None:
@@ -154,7 +154,7 @@ async def test_gone_inventory_is_listed_only_on_request(ours: Tenant, pool: Pool
     await pool.execute("UPDATE asset_services SET closed_at = now()")
     await pool.execute("UPDATE urls SET gone_at = now()")
     await pool.execute("UPDATE vulnerabilities SET status = 'resolved', resolved_at = now()")
-    for path, number in (("/v1/assets", 2), ("/v1/services", 1), ("/v1/urls", 1)):
+    for path, number in (("/v1/hosts", 2), ("/v1/services", 1), ("/v1/urls", 1)):
         assert len((await ours.caller.http.get(path)).json()["items"]) == 0
         assert len((await ours.caller.http.get(path, params={"gone": "true"})).json()["items"]) == number
 
@@ -216,8 +216,8 @@ async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
         ("/v1/services", "port", [80, "x"]),
         ("/v1/services", "last_seen", ["0001-01-01T00:00:00+14:00", some_id]),
         ("/v1/services", "last_seen", ["2026-01-01T00:00:00", some_id]),
-        ("/v1/assets", "value", ["a\0b", some_id]),
-        ("/v1/assets", "value", [["a"], some_id]),
+        ("/v1/hosts", "value", ["a\0b", some_id]),
+        ("/v1/hosts", "value", [["a"], some_id]),
         ("/v1/findings", "-severity", ["high", 1, some_id]),
         ("/v1/jobs", "priority", [None, some_id]),
     ]
@@ -233,7 +233,7 @@ async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
 async def test_every_order_pages_through_every_row_once(ours: Tenant) -> None:
     for path, orders in {
         "/v1/findings": ("created_at", "-created_at", "severity", "-severity", "last_seen", "-risk"),
-        "/v1/assets": ("value", "-value", "-last_seen"),
+        "/v1/hosts": ("value", "-value", "-last_seen"),
         "/v1/jobs": ("priority", "due_at"),
     }.items():
         for sort in orders:

@@ -171,19 +171,19 @@ TARGET_COMMANDS = (
     "target show {}",
     "target move {} --no-network",
     "target tag prod --target {}",
-    "asset summary {}",
+    "host summary {}",
     "run start --target {}",
     "schedule create nightly --cron @daily --target {}",
     *(
         f"{noun} list --target {{}}"
-        for noun in ("finding", "asset", "asset service", "asset url", "asset screenshot")
+        for noun in ("finding", "host", "host service", "host url", "host screenshot")
     ),
     "policy exclusion create --port 22 --target {}",
     "policy blackout weekly 1 09:00 10:00 --target {}",
     "policy rate set 100 --target {}",
     "alert notification mute --target {}",
     "alert notification rule set mine --target {}",
-    "asset project create shop --rule target={}",
+    "host project create shop --rule target={}",
 )
 
 
@@ -208,14 +208,14 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
         "job",
         "target",
         "target network",
-        "asset project",
+        "host project",
         "schedule",
         "config definition",
         "alert integration",
         "job operation",
         "worker",
         "work",
-        "admin dlq",
+        "admin dead-letter",
     )
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]
     cases += [(group, "delete", unknown) for group in ("policy blackout", "policy exclusion", "policy rate")]
@@ -234,7 +234,7 @@ async def test_refused_private_address_suggests_a_working_remedy(terminal: Termi
     await terminal.run("target", "create", "192.168.1.10")
 
     assert "runlane admin workspace update WORKSPACE --allow CIDR" in refused.err
-    assert (await terminal.run("asset", "summary", "192.168.1.10")).code == 0
+    assert (await terminal.run("host", "summary", "192.168.1.10")).code == 0
 
 
 async def test_jobs_and_runs_show_what_is_scanned(terminal: Terminal) -> None:

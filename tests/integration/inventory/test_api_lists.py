@@ -21,7 +21,7 @@ RECORDS = {
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
-        ("/v1/assets", {"value": "app.lab.test", "addresses": ["127.7.0.3"]}),
+        ("/v1/hosts", {"value": "app.lab.test", "addresses": ["127.7.0.3"]}),
         ("/v1/services", {"host": "app.lab.test", "port": 8080, "technologies": ["nginx 1"]}),
         ("/v1/urls", {"host": "app.lab.test", "url": ORIGIN, "source": "start"}),
         ("/v1/findings", {"host": "app.lab.test", "severity": "high", "cwe": ["CWE-527"]}),
@@ -32,10 +32,10 @@ async def test_list_returns_only_entries_that_match_the_filters(
 ) -> None:
     for category, record in RECORDS.items():
         await merge_harness.merge(category, merge_harness.job(category, record))
-    matching = {"target": str(merge_harness.target_id), "asset": str(merge_harness.asset_id)}
+    matching = {"target": str(merge_harness.target_id), "host_id": str(merge_harness.asset_id)}
 
     async with api.caller_in(merge_harness.workspace_id) as owner:
         (item,) = (await owner.http.get(path, params=matching)).json()["items"]
         assert {name: item[name] for name in expected} == expected
-        for name in ("target", "asset", "run"):
+        for name in ("target", "host_id", "run"):
             assert (await owner.http.get(path, params={name: str(uuid4())})).json()["items"] == []

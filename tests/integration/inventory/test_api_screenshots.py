@@ -48,7 +48,7 @@ async def test_screenshots_are_visible_only_to_their_workspace(
             for name, value in (
                 ("target", inventory.target_id),
                 ("run", inventory.run_id),
-                ("asset", inventory.asset_id),
+                ("host_id", inventory.asset_id),
                 ("run", UUID(int=7)),
             )
         ]
@@ -74,11 +74,11 @@ async def test_cli_download_does_not_overwrite_a_file(
     await take_screenshot(inventory, settings)
     async with api.caller_in(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
-        listed = await terminal.run("asset", "screenshot", "list", "--json")
+        listed = await terminal.run("host", "screenshot", "list", "--json")
         (row,) = json.loads(listed.out)["items"]
 
-        saved = await terminal.run("asset", "screenshot", "download", row["id"], "page.png")
-        again = await terminal.run("asset", "screenshot", "download", row["id"], "page.png")
+        saved = await terminal.run("host", "screenshot", "download", row["id"], "page.png")
+        again = await terminal.run("host", "screenshot", "download", row["id"], "page.png")
 
     assert (saved.code, again.code) == (0, ExitCode.USAGE), saved.err
     assert (tmp_path / "page.png").read_bytes() == png()

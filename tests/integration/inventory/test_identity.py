@@ -74,7 +74,7 @@ class Workspace:
             return types(await site.merge(category, job))
 
         await merge(Category.SUBDOMAINS, *({"name": host} for host in CONTENTS[value] if host in NAMES))
-        for asset in await self.items("assets", target=self.targets[value]):
+        for asset in await self.items("hosts", target=self.targets[value]):
             if asset["value"] in CONTENTS[value]:
                 site.asset_id, url = UUID(asset["id"]), f"http://{asset['value']}/"
                 await merge(Category.HTTP_PROBE, {"url": url, "status": 200})
@@ -155,7 +155,7 @@ async def test_triage_survives_any_order_of_scans_imports_and_deletions(
 async def test_summaries_and_reports_count_a_shared_finding_once(workspace: Workspace, pool: Pool) -> None:
     alerts = [await workspace.scan(value) for value in ("dev.lab.test", "lab.test")]
     await workspace.add("a.dev.lab.test")
-    [asset] = await workspace.items("assets", host="a.dev.lab.test")
+    [asset] = await workspace.items("hosts", host="a.dev.lab.test")
     async with pool.acquire() as conn:
         changed = {(workspace.caller.workspace_id, UUID(asset["id"]))}
         await summaries.mark_stale(conn, AffectedResources(set(), changed, set()))
@@ -214,9 +214,9 @@ async def test_moved_target_takes_only_the_hosts_that_are_its_alone(workspace: W
 async def test_asset_cannot_be_deleted_while_any_of_its_targets_is_scanned(workspace: Workspace) -> None:
     await workspace.scan("lab.test")
     await workspace.start("udpcheck", "dev.lab.test")
-    [asset] = await workspace.items("assets", host="dev.lab.test")
+    [asset] = await workspace.items("hosts", host="dev.lab.test")
 
-    assert_problem(await workspace.caller.http.delete(f"/v1/assets/{asset['id']}"), 409, "target.busy")
+    assert_problem(await workspace.caller.http.delete(f"/v1/hosts/{asset['id']}"), 409, "target.busy")
 
 
 @pytest.mark.parametrize("cidr", ["10.0.4.0/22", "10.0.4.8/29", "a00:400::/118", "2001:db8::2/127"])

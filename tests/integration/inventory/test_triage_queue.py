@@ -263,10 +263,10 @@ async def test_bad_requests_change_nothing(
 
 
 async def test_unknown_names_do_not_look_like_clean_results(queue: Queue, caller: Caller) -> None:
-    for path in ("findings", "findings/groups", "findings/counts", "report", "assets"):
+    for path in ("findings", "findings/groups", "findings/counts", "report", "hosts"):
         assert_problem(await caller.http.get(f"/v1/{path}?project=sales"), 404, "project.not_found")
     assert_problem(await caller.http.get(f"/v1/findings?assignee={MEMBER}"), 404, "member.not_found")
-    assert_problem(await caller.http.get(f"/v1/report?asset={queue.shop_id}"), 404, "asset.not_found")
+    assert_problem(await caller.http.get(f"/v1/report?host_id={queue.shop_id}"), 404, "host.not_found")
 
 
 async def test_filtered_report_names_no_other_host(queue: Queue) -> None:
@@ -274,7 +274,7 @@ async def test_filtered_report_names_no_other_host(queue: Queue) -> None:
     for filters, expected in {
         "search=shop.lab.test": 2,
         "project=sales": 2,
-        f"asset={queue.shop_id}": 2,
+        f"host_id={queue.shop_id}": 2,
         f"assignee={MEMBER}": 1,
     }.items():
         for name in ("html", "json", "sarif", "csv"):

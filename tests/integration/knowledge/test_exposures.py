@@ -157,7 +157,7 @@ async def test_sweeps_cover_every_knowledge_base(pipeline: Pipeline, sweeps: Swe
         await each.add_service("a.test", "nginx/1.24.0")
 
     await sweeps.sweep(SweepPart.EXPOSURES)
-    await sweeps.sweep(SweepPart.KNOWLEDGE)
+    await sweeps.sweep(SweepPart.ADVISORIES)
 
     for each in both:
         assert len(await each.exposed()) == 1

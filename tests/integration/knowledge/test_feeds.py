@@ -272,7 +272,7 @@ async def test_severity_totals_omit_possible_exposures(pipeline: Pipeline, pool:
     assert totals[hosts["possible"]] == {}
     assert [host.value for host in worst] == ["a.test"]
     [(severity, count)] = totals[hosts["affected"]].items()
-    assert (summary.assets, getattr(summary, severity), count) == (2, 1, 1)
+    assert (summary.hosts, getattr(summary, severity), count) == (2, 1, 1)
 
 
 async def test_corrections_and_rejections_close_exposures(pipeline: Pipeline) -> None:
@@ -349,7 +349,7 @@ async def test_coverage_tells_unchecked_from_safe(pipeline: Pipeline) -> None:
         await pipeline.add_service(f"host{number}.test", server)
     ids = [row[0] for row in await pipeline.rows("id", "asset_services")]
     async with pipeline.session() as session:
-        assert "Load them with `runlane knowledge sync`" in await coverage.describe_data(session.conn)
+        assert "Load them with `runlane advisory sync`" in await coverage.describe_data(session.conn)
 
     await load(pipeline, nvd=nvd(NGINX, entries=2))
 

@@ -1,11 +1,11 @@
-"""The knowledge base through REST, MCP and the command line."""
+"""The advisory store through REST, MCP and the command line."""
 
 import shutil
 from pathlib import Path
 
 import pytest
 
-from runlane.cli.commands import knowledge
+from runlane.cli.commands import advisories
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
@@ -24,13 +24,13 @@ def pipeline(pool: Pool, caller: Caller) -> Pipeline:
 
 
 @pytest.mark.slow
-@pytest.mark.checks_route_event("POST /v1/knowledge/uploads")
-@pytest.mark.checks_route_event("POST /v1/knowledge/patches")
-@pytest.mark.checks_route_event("POST /v1/knowledge/sources/{source_id}/upgrade")
+@pytest.mark.checks_route_event("POST /v1/advisories/uploads")
+@pytest.mark.checks_route_event("POST /v1/advisories/patches")
+@pytest.mark.checks_route_event("POST /v1/advisories/sources/{source_id}/upgrade")
 async def test_commands_reach_every_kind(
     pipeline: Pipeline, terminal: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(knowledge, "POLL_S", 0.1)
+    monkeypatch.setattr(advisories, "POLL_S", 0.1)
     shutil.copytree(LAB_ADVISORIES, tmp_path / "in")
     (tmp_path / "in/bad.json").write_text("{")
     (tmp_path / "in/logo.png").write_bytes(b"\x89PNG\0")
@@ -43,11 +43,11 @@ async def test_commands_reach_every_kind(
         return result.out + result.err
 
     assert "Is a queue worker running?" in await run(
-        "knowledge add later.json --mode metadata --timeout 0", 124
+        "advisory add later.json --mode metadata --timeout 0", 124
     )
-    assert "Found no document at 'nowhere'" in await run("knowledge add nowhere", 2)
+    assert "Found no document at 'nowhere'" in await run("advisory add nowhere", 2)
     async with pipeline.running():
-        added = await run("knowledge add in https://10.0.0.1/a.json", 10)
+        added = await run("advisory add in https://10.0.0.1/a.json", 10)
         assert "ingested   in/bulletin.md: markdown, 6 claims." in added
         assert "failed     in/bad.json: The document is not valid JSON" in added
         assert "failed     https://10.0.0.1/a.json: Address 10.0.0.1 is not allowed" in added
@@ -55,44 +55,44 @@ async def test_commands_reach_every_kind(
         assert "4 ingested, 2 failed, 1 skipped." in added
         row = "2.2.22\tCVE-2099-0001\thigh\tTrue\taffected\t2.2.34"
         assert row in await run("finding exposure list --target legacy.test --exploited --severity high")
-        assert "- Dissent: `critical` (LABDB [2])" in await run("knowledge show labdb-2099-1")
-        assert "CVE-2099-0002\tmedium" in await run("knowledge search openssh timing")
-        assert "escapes the document root" in await run("knowledge search escaping")
-        assert (await run("knowledge list --conflicts")).count("CVE-") == 1
-        assert (await run("knowledge sources --status failed")).count(".json") == 1
+        assert "- Dissent: `critical` (LABDB [2])" in await run("advisory show labdb-2099-1")
+        assert "CVE-2099-0002\tmedium" in await run("advisory search openssh timing")
+        assert "escapes the document root" in await run("advisory search escaping")
+        assert (await run("advisory list --conflicts")).count("CVE-") == 1
+        assert (await run("advisory sources --status failed")).count(".json") == 1
 
-        await run("knowledge upgrade later.json")
-        assert await pipeline.rows("id", "outbox", "data ->> 'action' = 'knowledge.process'")
-        claim_id = (await run(f"knowledge claims {CVE}")).splitlines()[1].split()[0]
-        await run(f"knowledge retract {claim_id[-8:]}")
-        await run(f"knowledge pin {CVE} severity low --reason unused")
-        await run(f"knowledge bind subject VENDOR-7 {CVE}")
-        assert "Pinned" in await run("knowledge show vendor-7")
-        assert "Pinned" not in await run("knowledge show vendor-7 --revision 1")
+        await run("advisory upgrade later.json")
+        assert await pipeline.rows("id", "outbox", "data ->> 'action' = 'advisory.process'")
+        claim_id = (await run(f"advisory claims {CVE}")).splitlines()[1].split()[0]
+        await run(f"advisory retract {claim_id[-8:]}")
+        await run(f"advisory pin {CVE} severity low --reason unused")
+        await run(f"advisory bind subject VENDOR-7 {CVE}")
+        assert "Pinned" in await run("advisory show vendor-7")
+        assert "Pinned" not in await run("advisory show vendor-7 --revision 1")
         (tmp_path / "pack.yaml").write_text(
-            (await run("knowledge pack")).replace("name: security", "name: ours")
+            (await run("advisory pack")).replace("name: security", "name: ours")
         )
-        await run("knowledge configure --pack pack.yaml")
-        assert "ours" in await run("knowledge status")
-        await run("knowledge refresh")
-        await run("knowledge delete in/exploited.json")
+        await run("advisory configure --pack pack.yaml")
+        assert "ours" in await run("advisory status")
+        await run("advisory refresh")
+        await run("advisory delete in/exploited.json")
         assert "CVE" not in await run("finding exposure list --exploited")
 
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
         (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"
     }
     audited = await pipeline.rows("data ->> 'action', data ->> 'reason'", "outbox")
-    assert {("knowledge.add", None), ("knowledge.patch", "unused")} <= set(audited)
+    assert {("advisory.add", None), ("advisory.patch", "unused")} <= set(audited)
 
 
 async def test_upload_limit_and_invalid_requests(caller: Caller) -> None:
-    path, post = "/v1/knowledge/uploads?uri=a.txt", caller.http.post
+    path, post = "/v1/advisories/uploads?uri=a.txt", caller.http.post
 
     assert (await post(path, content=b" " * MAX_DOCUMENT_BYTES)).json()["status"] == "processing"
     assert_problem(await post(path, content=b" " * (MAX_DOCUMENT_BYTES + 1)), 413, "body.too_large")
     for uri in ("file:///etc/passwd", "https://a:b@a.test/", "https://a.test/feed?token=s3cr3tvalue"):
-        assert_problem(await post("/v1/knowledge/sources", json={"uri": uri}), 422, "knowledge.uri")
-    assert_problem(await post("/v1/knowledge/settings", json={"pack": "name: [\0"}), 422, "knowledge.pack")
+        assert_problem(await post("/v1/advisories/sources", json={"uri": uri}), 422, "advisory.uri")
+    assert_problem(await post("/v1/advisories/settings", json={"pack": "name: [\0"}), 422, "advisory.pack")
 
 
 async def test_exposures_are_paged_by_priority(pipeline: Pipeline, caller: Caller) -> None:
@@ -113,7 +113,7 @@ async def test_mcp_tools_see_only_their_workspace(
     await pipeline.add("a.json", osv())
 
     async with api.caller("theirs") as other_tenant:
-        for tool, arguments in (("list_findings", {"kind": "exposure"}), ("search_knowledge", {"q": CVE})):
+        for tool, arguments in (("list_findings", {"kind": "exposure"}), ("search_advisories", {"q": CVE})):
             call = {
                 "jsonrpc": "2.0",
                 "id": 1,
@@ -156,6 +156,6 @@ async def test_reports_and_findings_include_advisories(pipeline: Pipeline, calle
     )
     assert service["advisory_coverage"][0] == "nginx 1.24.0: matched against 1 advisory"
     assert "nginx 1.26.0: matched against 1 advisory (b.test:80)" in page
-    assert "runlane knowledge sync" in page
+    assert "runlane advisory sync" in page
     assert all(text in page for text in ("Fixed in 1.25.0", "&lt;b&gt;Smuggling", "a.test:80"))
     assert CVE not in (await caller.http.get(f"/v1/report?format=html&target={patched}")).text

@@ -215,12 +215,12 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
         entry_id: UUID = await pool.fetchval("SELECT id FROM dead_letters")
         terminal = Terminal(url, key, tmp_path, api.settings)
-        none = await terminal.run("admin", "dlq", "purge", "--unroutable")
+        none = await terminal.run("admin", "dead-letter", "purge", "--unroutable")
         by_tenant = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(entry_id)]})
         purged = await terminal.run(
-            "admin", "dlq", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
+            "admin", "dead-letter", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
         )
-        listed = await terminal.run("admin", "dlq", "list", "--unroutable", "--json")
+        listed = await terminal.run("admin", "dead-letter", "list", "--unroutable", "--json")
         await until(lambda: _is_gone(pool, redis))
         paused = await terminal.run("admin", "lane", "pause", "audit", "--reason", "a move")
         status = await terminal.run("admin", "lane", "status")

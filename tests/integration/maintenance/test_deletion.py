@@ -68,18 +68,18 @@ async def catch_up(api: ApiHarness) -> None:
     await api.pool.execute("UPDATE lane_checkpoints SET last_seq = (SELECT last_seq FROM bus_state)")
 
 
-@pytest.mark.checks_route_event("DELETE /v1/assets/{asset_id}")
+@pytest.mark.checks_route_event("DELETE /v1/hosts/{host_id}")
 async def test_asset_is_deleted_with_its_results_and_images(
     api: ApiHarness, caller: Caller, ids: dict[str, str], sweeps: SweepHarness, terminal: Terminal
 ) -> None:
-    path, images = f"/v1/assets/{ids['asset_id']}", await list_objects(sweeps, caller.workspace_id)
+    path, images = f"/v1/hosts/{ids['host_id']}", await list_objects(sweeps, caller.workspace_id)
     job_id = await api.pool.fetchval("SELECT id FROM jobs WHERE service_id = $1", ids["service_id"])
     assert_problem(await caller.http.delete(path), 409, "target.busy")
     await caller.http.post(f"/v1/runs/{ids['open_run_id']}/cancel")
     await run_lanes(api)
 
-    assert (await terminal.run("asset", "delete", "127.9.0.2")).code == ExitCode.NOT_FOUND  # Its address.
-    result = await terminal.run("asset", "delete", "SHOP.acme.test", "--reason", "Sold")
+    assert (await terminal.run("host", "delete", "127.9.0.2")).code == ExitCode.NOT_FOUND  # Its address.
+    result = await terminal.run("host", "delete", "SHOP.acme.test", "--reason", "Sold")
 
     assert result.code == 0, result.err
     kept = {row[0] for row in await api.pool.fetch("SELECT object_key FROM screenshots")}
@@ -89,11 +89,11 @@ async def test_asset_is_deleted_with_its_results_and_images(
         return set(await list_objects(sweeps, caller.workspace_id)) == kept
 
     await until(has_only_kept_images)
-    for listing in ("assets", "services", "urls", "findings", f"runs/{ids['run_id']}/diff"):
+    for listing in ("hosts", "services", "urls", "findings", f"runs/{ids['run_id']}/diff"):
         response = await caller.http.get(f"/v1/{listing}")
         assert response.is_success
         assert "shop.acme.test" not in response.text, listing
-    assert_problem(await caller.http.delete(path), 404, "asset.not_found")
+    assert_problem(await caller.http.delete(path), 404, "host.not_found")
     assert_problem(await caller.http.post(f"/v1/jobs/{job_id}/rerun"), 409, "job.no_target")
     await run_lanes(api)
     assert await api.pool.fetchval("SELECT sum(findings_critical) FROM target_summaries") == 0

@@ -158,7 +158,7 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
 
     assert (checks["total"], len(checks["unchecked"])) == (1, unchecked)
     assert checks["names"] == [check]
-    for scope in ({"target": merge_harness.target_id}, {"asset": merge_harness.asset_id}):
+    for scope in ({"target": merge_harness.target_id}, {"host_id": merge_harness.asset_id}):
         assert (await get(owner, "report", **scope))["checks"] == checks
 
 
@@ -203,7 +203,7 @@ async def test_filters_apply_to_every_list(merge_harness: MergeHarness, owner: C
     await merge_harness.add_asset("idle.lab.test")
     await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
     rescan = await scan(merge_harness, 2, EXPOSED_GIT, ports=[8080])
-    paths = ("assets", "services", "urls", "findings", "screenshots")
+    paths = ("hosts", "services", "urls", "findings", "screenshots")
     expected = {
         ("port", "22"): [1, 1, 0, 0, 0],
         ("port", "8080"): [1, 1, 1, 2, 0],
@@ -295,7 +295,7 @@ async def test_deleting_an_idle_target_hides_its_results(
     assert (await owner.http.delete(path)).status_code == 200
 
     await merge_harness.row("SELECT FROM outbox WHERE workspace_id = $1 AND type = 'target.deleted'")
-    for collection in ("targets", "assets", "services", "urls", "findings"):
+    for collection in ("targets", "hosts", "services", "urls", "findings"):
         assert (await get(owner, collection))["items"] == []
     assert "deleted targets are omitted: lab.test" in await get(owner, "report", run=run_id, format="html")
     assert await api.add_target(owner) != str(merge_harness.target_id)
@@ -309,8 +309,8 @@ async def test_commands_show_details_and_write_reports(
     expected = {
         "finding show @last": ["CVE-2099-1234", "7.5", "Evidence\n  ref: main", "Remediation\n  Deny it."],
         f"finding list --run {run_id} --port 8080 --cve CVE-2099-1234": [GIT],
-        f"asset service show {WEB}": ["x-minute: 2", f"302 {ORIGIN}", "ab" * 32],
-        "asset service list --product openssh": ["OpenSSH\t9.2"],
+        f"host service show {WEB}": ["x-minute: 2", f"302 {ORIGIN}", "ab" * 32],
+        "host service list --product openssh": ["OpenSSH\t9.2"],
         f"run diff {run_id}": [f"new\tfinding\t{GIT}"],
         "report --target lab.test --format csv": ["high,Exposed .git"],
         "report --output out.html": [],

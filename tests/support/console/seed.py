@@ -54,7 +54,7 @@ _CALLS: Final = count(1_000_000)
 _HISTORY: Final = """
 INSERT INTO daily_statistics (workspace_id, metric, day, value)
 SELECT $1, metric, current_date - age, 1 + abs(hashtext(metric || age)) % 7
-FROM unnest('{findings.detected.low,findings.resolved.low,assets.discovered}'::text[]) metric,
+FROM unnest('{findings.detected.low,findings.resolved.low,hosts.discovered}'::text[]) metric,
      generate_series(1, 29) age
 WHERE hashtext(age || metric) % 4 <> 0
 """
@@ -64,7 +64,7 @@ _LOOKUPS: Final = {
     "pending_job_id": "jobs WHERE status = 'pending'",
     "finding_id": "vulnerabilities WHERE severity = 'critical'",
     "other_finding_id": "vulnerabilities WHERE severity = 'high'",
-    "asset_id": "assets WHERE value = 'shop.acme.test'",
+    "host_id": "assets WHERE value = 'shop.acme.test'",
     "service_id": "asset_services WHERE title LIKE 'Acme Shop%'",
     "screenshot_id": "screenshots WHERE true",
     "source_id": "knowledge_sources WHERE true",

@@ -1,4 +1,4 @@
-"""Runs the knowledge pipeline on the real queue, with its handlers in the test's process.
+"""Runs the advisory pipeline on the real queue, with its handlers in the test's process.
 
 This lets a test stop between any two stages. `test_processes.py` uses real handler processes instead.
 """
@@ -59,7 +59,7 @@ class _Context:
 
 @dataclass
 class Pipeline:
-    """One workspace's knowledge base."""
+    """One workspace's advisory store."""
 
     pool: Pool
     workspace_id: UUID

@@ -23,7 +23,7 @@ MANIFEST: dict[str, object] = {
     "name": "nmap",
     "version": "7.93",
     "category": "ports_scanner",
-    "fans_out": "assets",
+    "fans_out": "hosts",
     "image": "registry.example:5000/tools/nmap",
     "digest": DIGEST,
     "entrypoint": ["/usr/bin/nmap"],

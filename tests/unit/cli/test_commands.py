@@ -61,7 +61,7 @@ def test_every_command_has_help(tmp_path: Path) -> None:
     ("typed", "meant"),
     [
         ("exclusion list", "`runlane policy exclusion`"),
-        ("ports", "`runlane asset service`"),
+        ("ports", "`runlane host service`"),
         ("admin api", "`runlane admin serve api`"),
         ("import nmap.xml", "`runlane target import` or `runlane run import`"),
     ],
@@ -247,7 +247,7 @@ def test_malformed_response_names_the_field(response: Json) -> None:
     [
         ("target add a.test", "target create a.test"),
         ("targets rm a.test", "target delete a.test"),
-        ("hosts --port=80,443", "asset list --port 80 --port 443"),
+        ("hosts --port=80,443", "host list --port 80 --port 443"),
         ("vulns ls --severity high,critical", "finding list --severity high --severity critical"),
         ("run new -t a.test,b.test --set a.ports=1,2", "run start -t a.test -t b.test --set a.ports=1,2"),
         ("tasks", "work list"),

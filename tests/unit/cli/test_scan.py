@@ -224,7 +224,7 @@ def test_fail_on_exploited_does_not_pass_without_data(capsys: pytest.CaptureFixt
     report["has_exploitation_data"] = False
 
     assert [exit_code(report, [each]) for each in ("high", "exploited")] == [0, 7]
-    assert "runlane knowledge sync" in capsys.readouterr().err
+    assert "runlane advisory sync" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Event types for the advisory knowledge base."""
+"""Event types for the advisory store."""
 
 from typing import Final
 
@@ -7,8 +7,8 @@ from runlane.bridge.events.payloads.knowledge import DocumentCommitted, FactChan
 from runlane.bridge.events.policy import Severity
 
 
-class KnowledgeEvents(Branch):
+class AdvisoryEvents(Branch):
     committed: Final = transient(
-        "knowledge.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims"
+        "advisory.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims"
     )
-    changed: Final = transient("knowledge.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth")
+    changed: Final = transient("advisory.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth")

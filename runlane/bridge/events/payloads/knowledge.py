@@ -1,4 +1,4 @@
-"""Payloads of events about the advisory knowledge base."""
+"""Payloads of events about the advisory store."""
 
 from uuid import UUID
 
@@ -6,7 +6,7 @@ from runlane.bridge.events.payloads.base import Count, Payload, Text
 
 
 class DocumentCommitted(Payload):
-    """A new version of a security advisory document was added to the knowledge base.
+    """A new version of a security advisory document was added to the advisory store.
 
     The information extracted from it replaces the information from the previous version.
     """

@@ -40,7 +40,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/findings/triage-all", {"due_on": "2020-01-01"}, " overdue"),
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue None known 0 Never"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
-    ("/inventory/assets/{idle_asset_id}/delete", {}, "not 127.8.0.9"),
+    ("/inventory/hosts/{idle_host_id}/delete", {}, "not 127.8.0.9"),
     ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
     ("/runs/new", {"tags": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
     ("/targets/{other_target_id}/delete", {}, "not 127.8.0.0/28"),
@@ -49,13 +49,13 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/runs/{open_run_id}/resume", {}, "Release check ◐ Running"),
     ("/jobs/{pending_job_id}/cancel", {}, "– Cancelled"),
     ("/runs/{open_run_id}/cancel", {"reason": "Wrong target"}, "Release check – Cancelled"),
-    ("/inventory/assets/{asset_id}/rescan", {}, "Rescanning this host"),
+    ("/inventory/hosts/{host_id}/rescan", {}, "Rescanning this host"),
     ("/findings/{finding_id}/retest", {}, "Retesting."),
     ("/jobs/{job_id}/rerun", {}, "Rerun of"),
     ("/runs/{run_id}/rerun", {"from_step": "http"}, "Rerun of"),
     ("/schedules/new", {"name": "Blue", "tags": "blue"}, "Tags blue"),
     ("/schedules/{schedule_id}/edit", {"time_zone": "Asia/Tokyo"}, "17:00:00 UTC"),
-    ("/schedules/{schedule_id}/run", {}, "Scan started."),
+    ("/schedules/{schedule_id}/run", {}, "Run started."),
     ("/schedules/{schedule_id}/pause", {}, "! Paused"),
     ("/schedules/{schedule_id}/resume", {}, "✓ Active"),
     ("/schedules/{schedule_id}/delete", {}, "not Nightly scan"),
@@ -193,7 +193,7 @@ async def test_every_action_takes_effect_as_the_member(
     await api.pool.execute("UPDATE deliveries SET state = 'skipped', ended_at = now()")
     idle_asset = """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
         SELECT workspace_id, id, '127.8.0.9', now(), now() FROM targets WHERE id = $1 RETURNING id::text"""
-    ids["idle_asset_id"] = await api.pool.fetchval(idle_asset, ids["other_target_id"])
+    ids["idle_host_id"] = await api.pool.fetchval(idle_asset, ids["other_target_id"])
     report = await console.submit(f"/report?run={ids['run_id']}")
     assert report.headers["content-disposition"].startswith("attachment")
     assert "Environment file exposed" in report.text
@@ -250,7 +250,7 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
         )
         assert {name: form_values(response)[name][0] for name in values} == values
     response = await console.submit("/runs/new", {"hosts": "good.test", "definition": "a\0b"})
-    assert "Scan type:" in text_of(response, "[role=alert]")
+    assert "Definition:" in text_of(response, "[role=alert]")
     assert not await api.pool.fetch("SELECT FROM targets")
 
 

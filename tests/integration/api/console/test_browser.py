@@ -72,10 +72,10 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     scanner = FakeScanner(api, await enroll(api.pool, caller.workspace_id))
     await api.pool.execute("UPDATE workers SET toolsets = '{probe,browser}'")
 
-    await press(tab.find("Start scan"))
+    await press(tab.find("Start run"))
     await expect(page.locator("#field-hosts")).to_be_focused()
     await keyboard.type("acme.test")
-    await press(page.get_by_label("Scan type"), "p")
+    await press(page.get_by_label("Definition"), "p")
     await press(page.get_by_label("Ports"), "x")
     await keyboard.press("Enter")
     await expect(page.get_by_role("alert")).to_contain_text("Ports:")

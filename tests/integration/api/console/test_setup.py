@@ -25,7 +25,7 @@ async def test_a_refused_range_leads_to_the_page_on_which_an_operator_allows_it(
     async with signed_in(api, caller.workspace_id, "admins", "bo") as admin:
         assert (await admin.http.get("/scope/ranges/new")).status_code == 403
     await console.submit("/scope/ranges/new", {"cidr": "192.168.1.0/24"})
-    assert "Scan started." in text_of(await console.submit("/runs/new", {"hosts": "192.168.1.0/24"}))
+    assert "Run started." in text_of(await console.submit("/runs/new", {"hosts": "192.168.1.0/24"}))
 
 
 async def test_validating_a_definition_names_its_errors_and_saves_nothing(
@@ -136,7 +136,7 @@ async def test_actions_on_all_matches_follow_the_filters_beyond_the_page(
     steps = "SELECT array_agg(s.step_id) FROM jobs JOIN run_steps s USING (run_id) WHERE retry_of IS NOT NULL"
     assert {"ports", "http", "findings"} <= set(await api.pool.fetchval(steps))
     assert "Cancelled 0 jobs." in text_of(await console.submit(f"{cancel}&status=in_progress"))
-    assert (await console.http.get(f"{cancel}&asset={ids['asset_id']}")).status_code == 400
+    assert (await console.http.get(f"{cancel}&host_id={ids['host_id']}")).status_code == 400
     assert "Cancelled 4 jobs." in text_of(await console.submit(cancel))
     assert "Queued 0 work" in text_of(await console.submit("/work-items/retry-all?until=2020-01-01T00:00"))
     assert "Queued 2 work" in text_of(await console.submit("/work-items/retry-all"))

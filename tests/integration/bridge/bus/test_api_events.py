@@ -230,8 +230,8 @@ async def test_cli_shows_events_and_dead_letters(
         listed, shown, dlq, redriven, refused = await asyncio.gather(
             terminal.run("alert", "event", "list", "--json"),
             terminal.run("alert", "event", "show", str(newest), "--json"),
-            terminal.run("admin", "dlq", "list"),
-            terminal.run("admin", "dlq", "redrive", "--lane", "audit", "--json"),
+            terminal.run("admin", "dead-letter", "list"),
+            terminal.run("admin", "dead-letter", "redrive", "--lane", "audit", "--json"),
             terminal.run("admin", "lane", "status"),
         )
 

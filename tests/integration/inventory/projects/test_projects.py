@@ -104,25 +104,25 @@ async def test_project_lifecycle_is_versioned_and_emits_events(
 
     shown = await caller.http.get(f"{ROOT}/{created['id']}")
     page = (
-        await caller.http.get(f"{ROOT}/{created['id']}/assets", params={"limit": 1, "sort": "value"})
+        await caller.http.get(f"{ROOT}/{created['id']}/hosts", params={"limit": 1, "sort": "value"})
     ).json()
     rest = await caller.http.get(
-        f"{ROOT}/{created['id']}/assets", params={"limit": 5, "sort": "value", "after": page["next"]}
+        f"{ROOT}/{created['id']}/hosts", params={"limit": 5, "sort": "value", "after": page["next"]}
     )
     body = {"name": "shops", "rules": [{"kind": "domain", "value": "www.shop.test"}]}
     stale = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"7"'})
     edited = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"1"'})
     await evaluate_all(pool)
-    after = (await caller.http.get(f"{ROOT}/{created['id']}/assets")).json()["items"]
+    after = (await caller.http.get(f"{ROOT}/{created['id']}/hosts")).json()["items"]
     deleted = await caller.http.delete(f"{ROOT}/{created['id']}")
 
-    assert (shown.json()["rules"], shown.json()["assets"]) == ([DOMAIN], 2)
+    assert (shown.json()["rules"], shown.json()["hosts"]) == ([DOMAIN], 2)
     assert shown.headers["ETag"] == '"1"'
     assert [item["value"] for item in page["items"] + rest.json()["items"]] == ["shop.test", "www.shop.test"]
     assert_problem(stale, 412, "etag.stale")
     assert (edited.json()["name"], edited.json()["version"]) == ("shops", 2)
     assert [item["value"] for item in after] == ["www.shop.test"]
-    assert deleted.json()["assets"] == 1
+    assert deleted.json()["hosts"] == 1
     assert_problem(await caller.http.get(f"{ROOT}/{created['id']}"), 404, "project.not_found")
     assert await pool.fetchval("SELECT count(*) FROM project_assets") == 0
     assert await list_events(pool) == [
@@ -161,7 +161,7 @@ async def test_tag_rule_follows_the_tags(api: ApiHarness, caller: Caller, pool: 
     await handle_events(pool, [changed])
     await evaluate_all(pool)
 
-    (inside,) = (await caller.http.get(f"{ROOT}/{created['id']}/assets")).json()["items"]
+    (inside,) = (await caller.http.get(f"{ROOT}/{created['id']}/hosts")).json()["items"]
     assert inside["value"] == "a.shop.test"
 
 
@@ -179,8 +179,8 @@ async def test_frequent_changes_do_not_starve_the_last_chunk(
     await handle_events(pool, [make_event(caller, "target.updated")])
     await evaluate_all(pool)
 
-    assert shown["assets"] == 5
-    assert (await caller.http.get(tag_project)).json()["assets"] == 0
+    assert shown["hosts"] == 5
+    assert (await caller.http.get(tag_project)).json()["hosts"] == 0
 
 
 async def test_change_behind_the_cursor_is_picked_up_by_the_next_pass(
@@ -191,7 +191,7 @@ async def test_change_behind_the_cursor_is_picked_up_by_the_next_pass(
     await handle_events(pool, [make_event(caller, "target.updated")])
     await evaluate_all(pool)
 
-    assert (await caller.http.get(tag_project)).json()["assets"] == 5
+    assert (await caller.http.get(tag_project)).json()["hosts"] == 5
 
 
 async def test_new_assets_start_one_run_per_project_and_definition(
@@ -336,14 +336,14 @@ async def test_cli_manages_projects(api: ApiHarness, caller: Caller, tmp_path: P
 
 async def _run_cli_commands(terminal: Terminal) -> None:
     created = await terminal.run(
-        "asset", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
+        "host", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
     )
-    listed = await terminal.run("asset", "project", "list", "--json")
-    edited = await terminal.run("asset", "project", "update", "shop", "--rule", "tag=shop", "--json")
-    shown = await terminal.run("asset", "project", "show", "shop")
-    inside = await terminal.run("asset", "project", "assets", "shop", "--json")
-    wrong = await terminal.run("asset", "project", "update", "shop", "--rule", "shop.test")
-    deleted = await terminal.run("asset", "project", "delete", "shop")
+    listed = await terminal.run("host", "project", "list", "--json")
+    edited = await terminal.run("host", "project", "update", "shop", "--rule", "tag=shop", "--json")
+    shown = await terminal.run("host", "project", "show", "shop")
+    inside = await terminal.run("host", "project", "hosts", "shop", "--json")
+    wrong = await terminal.run("host", "project", "update", "shop", "--rule", "shop.test")
+    deleted = await terminal.run("host", "project", "delete", "shop")
 
     assert [item.code for item in (created, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err
     assert '"name":"shop"' in listed.out

@@ -37,7 +37,7 @@ async def test_statistics_and_summaries_are_scoped_to_the_workspace(
 
     assert [(row["metric"], row["kind"], row["value"]) for row in found] == [("jobs.failed", "counter", 3)]
     assert fresh["stale_since"] is not None
-    assert (summary["targets"], summary["assets"], summary["runs_open"], summary["stale_since"]) == (
+    assert (summary["targets"], summary["hosts"], summary["runs_open"], summary["stale_since"]) == (
         1,
         1,
         1,
@@ -45,7 +45,7 @@ async def test_statistics_and_summaries_are_scoped_to_the_workspace(
     )
     assert (summary["today"]["jobs.failed"], summary["today"]["jobs.created"]) == (3, 0)
     assert own["findings"] == {"info": 0, "low": 0, "medium": 0, "high": 0, "critical": 0}
-    assert (own["assets"], own["last_run"]["run_id"]) == (1, run)
+    assert (own["hosts"], own["last_run"]["run_id"]) == (1, run)
 
     async with api.caller("theirs") as other_tenant:
         assert (await other_tenant.http.get("/v1/statistics", params={"metric": "jobs"})).json() == {
@@ -92,8 +92,8 @@ async def test_cli_shows_statistics_and_summaries(
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed = await terminal.run("run", "stats", "jobs", "--days", "7", "--by", "month")
         rows = await terminal.run("run", "stats", "--json")
-        workspace = await terminal.run("asset", "summary")
-        one = await terminal.run("asset", "summary", target, "--json")
+        workspace = await terminal.run("host", "summary")
+        one = await terminal.run("host", "summary", target, "--json")
         wrong = await terminal.run("run", "stats", "nothing")
 
     assert "jobs.failed" in listed.out

@@ -154,8 +154,8 @@ async def test_summary_matches_the_inventory_despite_reordered_and_repeated_even
     assert (summary["ports"], summary["findings_high"], summary["stale_since"]) == (2, 1, None)
     assert (summary["last_run_id"], summary["scanned_at"] is not None) == (harness.run_id, True)
     assert await read_totals(pool, harness.workspace_id) == {
-        "assets.discovered": 2,
-        "assets.disappeared": 1,
+        "hosts.discovered": 2,
+        "hosts.disappeared": 1,
         "ports.opened": 3,
         "ports.closed": 1,
         "services.discovered": 3,
@@ -408,7 +408,7 @@ async def test_each_workspace_gets_one_snapshot_and_event_per_day(pool: Pool) ->
 
     gauges = await read_totals(pool, harness.workspace_id)
     assert gauges.keys() == {name for name, kind in METRICS.items() if kind == "gauge"}
-    assert (gauges["live.targets"], (await read_totals(pool, empty))["live.assets"]) == (1, 0)
+    assert (gauges["live.targets"], (await read_totals(pool, empty))["live.hosts"]) == (1, 0)
     emitted = await pool.fetch(
         "SELECT workspace_id, data FROM outbox WHERE type = 'statistic.snapshot.created'"
     )
@@ -416,7 +416,7 @@ async def test_each_workspace_gets_one_snapshot_and_event_per_day(pool: Pool) ->
 
 
 async def test_weekly_points_sum_counters_and_use_the_latest_gauge(pool: Pool, workspace_id: UUID) -> None:
-    rows = [("jobs.failed", 1), ("live.assets", 5)]
+    rows = [("jobs.failed", 1), ("live.hosts", 5)]
     for day in (date(2026, 11, 29), date(2026, 11, 30), date(2026, 12, 1)):
         for metric, value in rows:
             await pool.execute(
@@ -426,15 +426,15 @@ async def test_weekly_points_sum_counters_and_use_the_latest_gauge(pool: Pool, w
                 day,
                 value + day.day,
             )
-    request = daily.SeriesQuery(["jobs.failed", "live.assets"], 3, date(2026, 12, 1), Granularity.WEEK)
+    request = daily.SeriesQuery(["jobs.failed", "live.hosts"], 3, date(2026, 12, 1), Granularity.WEEK)
     async with pool.acquire() as conn:
         found = await daily.read_series(conn, workspace_id, request)
 
     assert [(point.metric, point.since.day, point.value) for point in found] == [
         ("jobs.failed", 23, 30),
         ("jobs.failed", 30, 33),
-        ("live.assets", 23, 34),
-        ("live.assets", 30, 6),
+        ("live.hosts", 23, 34),
+        ("live.hosts", 30, 6),
     ]
 
 

@@ -13,9 +13,9 @@ import pytest
 from runlane.local.lab.manifest import (
     Inventory,
     LabManifest,
-    asset_key,
     compare,
     finding_key,
+    host_key,
     service_key,
     url_key,
     web_key,
@@ -54,7 +54,7 @@ class Scan:
 
     def inventory(self) -> Inventory:
         return Inventory(
-            assets={asset_key(record.name) for record in self.names},
+            hosts={host_key(record.name) for record in self.names},
             services={service_key(host, record.port, record.protocol) for host, record in self.ports},
             web={web_key(service.url, service.status) for service in self.web},
             urls={url_key(page.url) for page in self.urls},
@@ -199,11 +199,11 @@ def test_every_job_completes(full: Scan, tool: str) -> None:
 def test_names_have_the_records_of_the_zone(full: Scan) -> None:
     found = {record.name: dict(record.records) for record in full.names}
 
-    assert found == {asset.name: dict(asset.records) for asset in full.manifest.assets}
+    assert found == {asset.name: dict(asset.records) for asset in full.manifest.hosts}
 
 
 def test_port_records_have_address_banner_and_tls(full: Scan) -> None:
-    addresses = {asset.name: asset.address for asset in full.manifest.assets}
+    addresses = {asset.name: asset.address for asset in full.manifest.hosts}
     found = {
         (host, record.port): (record.address, record.banner, bool(record.tls)) for host, record in full.ports
     }

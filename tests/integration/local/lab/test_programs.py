@@ -95,7 +95,7 @@ async def test_nmap_finds_exactly_the_open_ports_and_their_banners(nmap: Program
 
 def ipv6_names(lab: Lab) -> list[str]:
     """Return the lab's IPv6 names. Empty if the system lacks IPv6."""
-    return [asset.name for asset in lab.manifest.assets if asset.address == "::1"]
+    return [asset.name for asset in lab.manifest.hosts if asset.address == "::1"]
 
 
 async def test_nmap_skips_forbidden_addresses(nmap: ProgramHost) -> None:

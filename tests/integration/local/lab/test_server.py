@@ -40,7 +40,7 @@ class LabClient:
     """An HTTP client that resolves names from the lab's manifest."""
 
     def __init__(self, lab: Lab, client: httpx2.AsyncClient) -> None:
-        self._addresses = {asset.name: asset.address or "" for asset in lab.manifest.assets}
+        self._addresses = {asset.name: asset.address or "" for asset in lab.manifest.hosts}
         self._client = client
 
     async def get(self, url: str) -> httpx2.Response:
@@ -72,7 +72,7 @@ def make_resolver(lab: Lab) -> dns.asyncresolver.Resolver:
 
 
 def find_address(lab: Lab, host: str) -> str:
-    return next(asset.address for asset in lab.manifest.assets if asset.name == host and asset.address)
+    return next(asset.address for asset in lab.manifest.hosts if asset.name == host and asset.address)
 
 
 async def exchange(address: str, port: int, data: bytes) -> bytes:
@@ -89,18 +89,18 @@ async def test_every_asset_resolves_to_its_address(lab: Lab) -> None:
 
     answers = {
         asset.name: await resolver.resolve(asset.name, "AAAA" if asset.address == "::1" else "A")
-        for asset in lab.manifest.assets
+        for asset in lab.manifest.hosts
     }
 
     assert {name: [str(rdata) for rdata in answer] for name, answer in answers.items()} == {
-        asset.name: [asset.address] for asset in lab.manifest.assets
+        asset.name: [asset.address] for asset in lab.manifest.hosts
     }
 
 
 async def test_every_record_of_the_manifest_is_served(lab: Lab) -> None:
     resolver = make_resolver(lab)
     expected = [
-        (asset.name, kind, values) for asset in lab.manifest.assets for kind, values in asset.records.items()
+        (asset.name, kind, values) for asset in lab.manifest.hosts for kind, values in asset.records.items()
     ]
 
     answers = [await resolver.resolve(name, kind) for name, kind, _ in expected]
@@ -128,7 +128,7 @@ async def test_open_zone_is_transferred_over_tcp(lab: Lab) -> None:
     await dns.asyncquery.inbound_xfr(address, zone, port=int(port), lifetime=5)
 
     names = {name.to_text(omit_final_dot=True) for name in zone.nodes}
-    assert names == {asset.name for asset in lab.manifest.assets}
+    assert names == {asset.name for asset in lab.manifest.hosts}
 
 
 async def test_transfer_over_udp_is_refused(lab: Lab) -> None:
@@ -305,7 +305,7 @@ async def test_decoy_certificate_is_valid_for_every_name_of_its_machine(lab: Lab
 
 async def test_ports_without_a_service_are_closed(lab: Lab) -> None:
     open_endpoints = {(find_address(lab, service.host), service.port) for service in lab.manifest.services}
-    all_endpoints = {(asset.address, port) for asset in lab.manifest.assets for port in lab.manifest.ports}
+    all_endpoints = {(asset.address, port) for asset in lab.manifest.hosts for port in lab.manifest.ports}
 
     for address, port in all_endpoints - open_endpoints:
         with pytest.raises(ConnectionRefusedError):

@@ -188,7 +188,7 @@ async def test_saving_is_idempotent_and_rejects_conflicts(pool: Pool, workspace_
     await add(pool, None, slug="common")
 
     with pytest.raises(Conflict) as kind:
-        await add(pool, workspace_id, fans_out="assets")
+        await add(pool, workspace_id, fans_out="hosts")
     with pytest.raises(Conflict) as taken:
         await add(pool, workspace_id, slug="common")
 

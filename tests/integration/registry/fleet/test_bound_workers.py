@@ -65,7 +65,7 @@ async def test_network_targets_are_scanned_only_by_bound_workers(deployment: Wor
         operator(deployment) as http,
     ):
         service = next(item for item in lab.manifest.services)
-        address = next(item.address for item in lab.manifest.assets if item.name == service.host)
+        address = next(item.address for item in lab.manifest.hosts if item.name == service.host)
         inside = (await http.post("/v1/targets", json={"value": address, "network": "site"})).json()["id"]
         definition = {
             "name": "look",

@@ -273,7 +273,7 @@ async def test_lists_filter_by_status_run_step_and_tool(api: ApiHarness, caller:
     assert await ids("/v1/jobs?tool=portprobe") == []
 
 
-@pytest.mark.parametrize("name", ["worker", "asset", "category"])
+@pytest.mark.parametrize("name", ["worker", "host_id", "category"])
 async def test_jobs_can_be_looked_up_by(api: ApiHarness, caller: Caller, pool: Pool, name: str) -> None:
     target = await api.add_target(caller)
     wanted, _ = [await api.start_run(caller, target) for _ in range(2)]
@@ -288,7 +288,7 @@ async def test_jobs_can_be_looked_up_by(api: ApiHarness, caller: Caller, pool: P
           VALUES ($1, $2, 'wanted.test', now(), now()) RETURNING id
         )
         UPDATE jobs SET worker_id = (TABLE worker), asset_id = (TABLE asset), category = 'screenshot'
-        WHERE run_id = $3 RETURNING worker_id AS worker, asset_id AS asset, category
+        WHERE run_id = $3 RETURNING worker_id AS worker, asset_id AS host_id, category
         """,
         caller.workspace_id,
         UUID(target),

@@ -107,7 +107,7 @@ async def test_rescan_reports_what_changed_on_one_host(site: Site, full_deployme
     assert await site.retest() == ("unreachable", ExitCode.RUN_FAILED, "unreachable")
 
     site.serve(LEAK)
-    rescan = await site.run(f"asset rescan {HOST} --timeout 120")
+    rescan = await site.run(f"host rescan {HOST} --timeout 120")
 
     assert (rescan["code"], rescan["problems"]) == (ExitCode.OK, [])
     assert {row["id"]: row["change"] for row in rescan["changes"]}[site.finding_id] == "returned"
@@ -130,7 +130,7 @@ async def test_imported_host_is_scanned_alone_and_once(api: ApiHarness, caller: 
     await api.add_target(caller, "lab.test")
     await Importer(api, caller).run(json_lines(*(nuclei_result(f"http://{x}.lab.test:81/") for x in "ab")))
     [finding] = (await caller.http.get("/v1/findings?host=a.lab.test")).json()["items"]
-    retest, rescan = f"/v1/findings/{finding['id']}/retest", f"/v1/assets/{finding['asset_id']}/rescan"
+    retest, rescan = f"/v1/findings/{finding['id']}/retest", f"/v1/hosts/{finding['host_id']}/rescan"
     assert (await caller.http.get(retest)).json() == {"retest": None}
 
     for path, tool in ((retest, "portprobe"), (rescan, "dnsprobe")):

@@ -31,7 +31,7 @@ def small() -> LabManifest:
 
 
 def test_full_scenario_is_as_large_as_documented(full: LabManifest) -> None:
-    assert len({asset.address for asset in full.assets}) >= 10
+    assert len({asset.address for asset in full.hosts}) >= 10
     assert sum(len(machine.listeners) for machine in FULL.machines) >= 16
     assert len({page.url for page in full.urls}) >= 36
     assert len(full.findings) >= 9
@@ -53,12 +53,12 @@ def test_full_scenario_plants_every_check(full: LabManifest) -> None:
 
 def test_small_scenario_has_the_expected_inventory(small: LabManifest) -> None:
     assert sorted(small.inventory().keys()) == [
-        "asset lab.test",
-        "asset mail.lab.test",
-        "asset ns1.lab.test",
-        "asset www.lab.test",
         "finding exposed-git http://www.lab.test:18080/.git/HEAD",
         "finding missing-security-headers http://www.lab.test:18080/",
+        "host lab.test",
+        "host mail.lab.test",
+        "host ns1.lab.test",
+        "host www.lab.test",
         "service mail.lab.test:12525/tcp",
         "service www.lab.test:18080/tcp",
         "url http://www.lab.test:18080/",
@@ -72,7 +72,7 @@ def test_small_scenario_has_the_expected_inventory(small: LabManifest) -> None:
 def test_manifest_has_no_duplicates(scenario: Scenario) -> None:
     manifest = derive(scenario)
     counted = Counter(
-        [asset.name for asset in manifest.assets]
+        [asset.name for asset in manifest.hosts]
         + [f"{service.host}:{service.port}" for service in manifest.services]
         + [f"web {service.url}" for service in manifest.web]
         + [page.url for page in manifest.urls]
@@ -109,14 +109,14 @@ def test_virtual_hosts_on_one_port_have_their_own_content(full: LabManifest) -> 
 
 
 def test_alias_has_a_cname_record_and_the_resolved_address(full: LabManifest) -> None:
-    www = next(asset for asset in full.assets if asset.name == "www.lab.test")
+    www = next(asset for asset in full.hosts if asset.name == "www.lab.test")
 
     assert www.records == {"CNAME": ("lab.test.",)}
     assert www.address == "127.7.0.10"
 
 
 def test_zone_without_an_address_is_an_asset_without_services(small: LabManifest) -> None:
-    apex = next(asset for asset in small.assets if asset.name == "lab.test")
+    apex = next(asset for asset in small.hosts if asset.name == "lab.test")
 
     assert apex.address is None
     assert apex.records.keys() == {"SOA", "NS"}
@@ -124,8 +124,8 @@ def test_zone_without_an_address_is_an_asset_without_services(small: LabManifest
 
 
 def test_wildcard_is_not_an_asset(full: LabManifest) -> None:
-    assert not any("*" in asset.name for asset in full.assets)
-    assert [asset.name for asset in full.assets if asset.name.endswith(".dev.lab.test")] == []
+    assert not any("*" in asset.name for asset in full.hosts)
+    assert [asset.name for asset in full.hosts if asset.name.endswith(".dev.lab.test")] == []
 
 
 def test_crawl_stops_at_depth_three(full: LabManifest) -> None:
@@ -163,7 +163,7 @@ def test_base_network_changes_addresses_and_the_port_of_the_ipv6_machine() -> No
     moved = [key for key in here.inventory().keys() ^ there.inventory().keys() if "six.lab.test" not in key]
 
     assert moved == []
-    assert {asset.address for asset in there.assets} & {asset.address for asset in here.assets} == {"::1"}
+    assert {asset.address for asset in there.hosts} & {asset.address for asset in here.hosts} == {"::1"}
     assert set(here.ports) ^ set(there.ports) == {
         parse_base("127.7.0.0/24").ipv6_port,
         parse_base("127.9.3.0/24").ipv6_port,
@@ -171,13 +171,13 @@ def test_base_network_changes_addresses_and_the_port_of_the_ipv6_machine() -> No
 
 
 def test_ipv6_machine_is_included_only_if_ipv6_is_available(full: LabManifest) -> None:
-    six = next(asset for asset in full.assets if asset.name == "six.lab.test")
+    six = next(asset for asset in full.hosts if asset.name == "six.lab.test")
     without = derive_manifest(FULL.with_ipv6_port(None), parse_base("127.7.0.0/24"))
 
     assert (six.address, six.records) == ("::1", {"AAAA": ("::1",)})
     assert full.networks == ("127.7.0.0/24", "::1/128")
     assert without.networks == ("127.7.0.0/24",)
-    assert not [asset for asset in without.assets if asset.name == "six.lab.test"]
+    assert not [asset for asset in without.hosts if asset.name == "six.lab.test"]
 
 
 def test_pages_behind_a_login_are_not_expected(full: LabManifest) -> None:
@@ -206,13 +206,13 @@ def test_complete_inventory_shows_no_difference(full: LabManifest) -> None:
 
 def test_compare_reports_missing_and_unexpected_keys(small: LabManifest) -> None:
     found = small.inventory()
-    found.assets.remove("asset mail.lab.test")
+    found.hosts.remove("host mail.lab.test")
     found.services.add("service www.lab.test:22/tcp")
 
     difference = compare(small, found)
 
     assert difference
-    assert difference.missing == ["asset mail.lab.test"]
+    assert difference.missing == ["host mail.lab.test"]
     assert difference.unexpected == ["service www.lab.test:22/tcp"]
 
 

@@ -62,7 +62,7 @@ def test_manifest_defines_a_tool_and_round_trips() -> None:
         Toolset.CONTAINER,
         ProcessMode.PER_JOB,
     )
-    assert (tool.fans_out, tool.timeout_s, tool.parallelism) == (FanOut.ASSETS, 60, 3)
+    assert (tool.fans_out, tool.timeout_s, tool.parallelism) == (FanOut.HOSTS, 60, 3)
     assert (tool.max_batch, tool.large_max_batch, tool.version) == (6, 6, "7.93")
     assert read_manifest(orjson.loads(orjson.dumps(manifest.as_json()))) == manifest
 

@@ -1,23 +1,14 @@
-"""Routes for the advisory knowledge base."""
+"""Routes for the advisory store."""
 
 from typing import Annotated, Final
 from uuid import UUID
 
 from fastapi import Depends, Path, Query, Request
 
-from api.dependencies import (
-    Access,
-    AppResources,
-    ReadKnowledge,
-    WriteKnowledge,
-    caller_with,
-    open_access,
-    require_workspace,
-)
-from api.knowledge.schemas import (
+from api.advisories.schemas import (
+    AdvisoryPack,
+    AdvisorySettingsRequest,
     ClaimQuery,
-    KnowledgePack,
-    KnowledgeSettingsRequest,
     PatchRequest,
     QueuedWork,
     SearchQuery,
@@ -25,6 +16,15 @@ from api.knowledge.schemas import (
     SourceRequest,
     SubjectQuery,
     UpgradeRequest,
+)
+from api.dependencies import (
+    Access,
+    AppResources,
+    ReadAdvisories,
+    WriteAdvisories,
+    caller_with,
+    open_access,
+    require_workspace,
 )
 from api.problems import problems
 from api.routers import create_router
@@ -41,11 +41,11 @@ from runlane.knowledge.queries import (
     SubjectDetail,
     SubjectRow,
 )
-from runlane.knowledge.service import KnowledgeStatus, NewSource
+from runlane.knowledge.service import AdvisoryStatus, NewSource
 from runlane.knowledge.session import Session, read_session, write_session
 from runlane.workspaces.api_keys import Principal, Scope
 
-router = create_router("knowledge")
+router = create_router("advisories")
 
 SourceId = Annotated[UUID, Path(description="The source's ID.")]
 SubjectName = Annotated[Name, Path(description="Any of the subject's IDs, such as a CVE or GHSA ID.")]
@@ -57,8 +57,8 @@ async def _lock(access: Access) -> Session:
     return await write_session(access.conn, access.workspace_id)
 
 
-async def _require_writer(principal: Annotated[Principal, caller_with(Scope.KNOWLEDGE_WRITE)]) -> Principal:
-    require_workspace(principal, Scope.KNOWLEDGE_WRITE)
+async def _require_writer(principal: Annotated[Principal, caller_with(Scope.ADVISORIES_WRITE)]) -> Principal:
+    require_workspace(principal, Scope.ADVISORIES_WRITE)
     return principal
 
 
@@ -67,20 +67,20 @@ async def store_source(access: Access, new: NewSource) -> SourceRow:
     return await get_source(access, source_id)
 
 
-@router.get("/knowledge")
-async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -> KnowledgeStatus:
-    """Get the knowledge base's settings, language model token usage and amount of queued work."""
+@router.get("/advisories")
+async def get_advisory_status(access: ReadAdvisories, resources: AppResources) -> AdvisoryStatus:
+    """Get the advisory store's settings, language model token usage and amount of queued work."""
     return await service.get_status(access.conn, access.workspace_id, resources.settings.llm)
 
 
-@router.post("/knowledge/settings")
-async def change_knowledge_settings(
+@router.post("/advisories/settings")
+async def change_advisory_settings(
     principal: Annotated[Principal, Depends(_require_writer)],
-    body: KnowledgeSettingsRequest,
+    body: AdvisorySettingsRequest,
     request: Request,
     resources: AppResources,
-) -> KnowledgeStatus:
-    """Change the knowledge base's settings.
+) -> AdvisoryStatus:
+    """Change the advisory store's settings.
 
     Setting a new `pack` reprocesses all documents in the background.
     """
@@ -88,64 +88,64 @@ async def change_knowledge_settings(
     if body.pack is not None:  # This can take seconds, so it precedes the transaction.
         async with resources.uploads.acquire(principal.workspace_id):
             await check_pack(body.pack)
-    async with open_access(request, principal, Scope.KNOWLEDGE_WRITE) as access:
+    async with open_access(request, principal, Scope.ADVISORIES_WRITE) as access:
         await service.configure(await _lock(access), changes, access.audit_context(body.reason))
-        return await get_knowledge_status(access, resources)
+        return await get_advisory_status(access, resources)
 
 
-@router.get("/knowledge/pack")
-async def get_pack(access: ReadKnowledge) -> KnowledgePack:
-    """Get the pack: the YAML rules that say which facts the knowledge base extracts from documents."""
+@router.get("/advisories/pack")
+async def get_pack(access: ReadAdvisories) -> AdvisoryPack:
+    """Get the pack: the YAML rules that say which facts the advisory store extracts from documents."""
     session = await read_session(access.conn, access.workspace_id)
-    return KnowledgePack(yaml=session.settings.pack or default_pack_text())
+    return AdvisoryPack(yaml=session.settings.pack or default_pack_text())
 
 
 @router.post(
-    "/knowledge/uploads", status_code=202, responses=problems(Conflict), openapi_extra={"requestBody": _FILE}
+    "/advisories/uploads", status_code=202, responses=problems(Conflict), openapi_extra={"requestBody": _FILE}
 )
 async def upload_source(
-    access: WriteKnowledge, query: Annotated[SourceRequest, Query()], request: Request
+    access: WriteAdvisories, query: Annotated[SourceRequest, Query()], request: Request
 ) -> SourceRow:
-    """Add the document in the request body, up to 16 MiB, to the knowledge base.
+    """Add the document in the request body, up to 16 MiB, to the advisory store.
 
     It is processed in the background. Poll the returned source until its status is no longer `processing`.
     """
     return await store_source(access, query.to_source(await request.body()))
 
 
-@router.post("/knowledge/sources", status_code=202, responses=problems(Conflict))
-async def add_source(access: WriteKnowledge, body: SourceRequest, resources: AppResources) -> SourceRow:
-    """Add a URL to the knowledge base. It is downloaded and processed now, and again every day."""
+@router.post("/advisories/sources", status_code=202, responses=problems(Conflict))
+async def add_source(access: WriteAdvisories, body: SourceRequest, resources: AppResources) -> SourceRow:
+    """Add a URL to the advisory store. It is downloaded and processed now, and again every day."""
     settings = resources.settings
     try:
         EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls).validate_url(
             body.uri
         )
     except ForbiddenEndpoint as error:
-        raise Invalid(str(error), code="knowledge.uri", fields={"uri": str(error)}) from error
+        raise Invalid(str(error), code="advisory.uri", fields={"uri": str(error)}) from error
     return await store_source(access, body.to_source(None))
 
 
-@router.get("/knowledge/sources")
-async def list_sources(access: ReadKnowledge, query: Annotated[SourceQuery, Query()]) -> PageOf[SourceRow]:
-    """List the knowledge base's sources (files and URLs), most recently submitted first."""
+@router.get("/advisories/sources")
+async def list_sources(access: ReadAdvisories, query: Annotated[SourceQuery, Query()]) -> PageOf[SourceRow]:
+    """List the advisory store's sources (files and URLs), most recently submitted first."""
     page = await queries.list_sources(
         access.conn, access.workspace_id, query.page, status=query.status, uri=query.uri
     )
     return PageOf[SourceRow].model_validate(page)
 
 
-@router.get("/knowledge/sources/{source_id}", responses=problems(NotFound))
-async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
-    """Get a file or URL in the knowledge base, with the outcome of its latest processing."""
+@router.get("/advisories/sources/{source_id}", responses=problems(NotFound))
+async def get_source(access: ReadAdvisories, source_id: SourceId) -> SourceRow:
+    """Get a file or URL in the advisory store, with the outcome of its latest processing."""
     return await queries.get_source(access.conn, access.workspace_id, source_id)
 
 
 @router.post(
-    "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
+    "/advisories/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
 )
-async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
-    """Make a knowledge base document searchable, and optionally extract facts from it.
+async def upgrade_source(access: WriteAdvisories, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
+    """Make an advisory store document searchable, and optionally extract facts from it.
 
     Set `mode` to `retrieval` to index its text for search, or to `graph` to also extract facts.
     """
@@ -153,26 +153,30 @@ async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: Upgr
     return await get_source(access, source_id)
 
 
-@router.delete("/knowledge/sources/{source_id}", responses=problems(NotFound))
-async def delete_source(access: WriteKnowledge, source_id: SourceId, reason: ReasonQuery = None) -> SourceRow:
-    """Delete a file or URL from the knowledge base, along with the information extracted from it.
+@router.delete("/advisories/sources/{source_id}", responses=problems(NotFound))
+async def delete_source(
+    access: WriteAdvisories, source_id: SourceId, reason: ReasonQuery = None
+) -> SourceRow:
+    """Delete a file or URL from the advisory store, along with the information extracted from it.
 
-    The knowledge base's facts and the list of vulnerable services are updated in the background.
+    The advisory store's facts and the list of vulnerable services are updated in the background.
     """
     source = await get_source(access, source_id)
     await service.remove_source(await _lock(access), source_id, access.audit_context(reason))
     return source
 
 
-@router.get("/knowledge/search")
-async def search_knowledge(access: ReadKnowledge, query: Annotated[SearchQuery, Query()]) -> SearchResults:
-    """Search the knowledge base's subjects, such as CVEs, and the text of its documents."""
+@router.get("/advisories/search")
+async def search_advisories(access: ReadAdvisories, query: Annotated[SearchQuery, Query()]) -> SearchResults:
+    """Search the advisory store's subjects, such as CVEs, and the text of its documents."""
     return await queries.search(access.conn, access.workspace_id, query.q, query.limit)
 
 
-@router.get("/knowledge/subjects")
-async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Query()]) -> PageOf[SubjectRow]:
-    """List the subjects, such as CVEs, that the knowledge base has facts about."""
+@router.get("/advisories/subjects")
+async def list_subjects(
+    access: ReadAdvisories, query: Annotated[SubjectQuery, Query()]
+) -> PageOf[SubjectRow]:
+    """List the subjects, such as CVEs, that the advisory store has facts about."""
     page = await queries.list_subjects(
         access.conn,
         access.workspace_id,
@@ -184,23 +188,23 @@ async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Qu
     return PageOf[SubjectRow].model_validate(page)
 
 
-@router.get("/knowledge/subjects/{subject}", responses=problems(NotFound))
-async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDetail:
+@router.get("/advisories/subjects/{subject}", responses=problems(NotFound))
+async def get_subject(access: ReadAdvisories, subject: SubjectName) -> SubjectDetail:
     """Get the known facts about a subject such as a CVE, with their evidence and a wiki article."""
     return await queries.get_subject(access.conn, access.workspace_id, subject)
 
 
-@router.get("/knowledge/subjects/{subject}/articles/{revision}", responses=problems(NotFound))
+@router.get("/advisories/subjects/{subject}/articles/{revision}", responses=problems(NotFound))
 async def get_article(
-    access: ReadKnowledge, subject: SubjectName, revision: Annotated[int, Path(ge=1, lt=2**31)]
+    access: ReadAdvisories, subject: SubjectName, revision: Annotated[int, Path(ge=1, lt=2**31)]
 ) -> ArticleRow:
-    """Get one revision of the knowledge base's wiki article about a subject."""
+    """Get one revision of the advisory store's wiki article about a subject."""
     return await queries.get_article(access.conn, access.workspace_id, subject, revision)
 
 
-@router.get("/knowledge/claims")
-async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
-    """List claims: statements extracted from the knowledge base's documents, such as a CVE's severity.
+@router.get("/advisories/claims")
+async def list_claims(access: ReadAdvisories, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
+    """List claims: statements extracted from the advisory store's documents, such as a CVE's severity.
 
     Claims with the status `proposed` are waiting for review.
     """
@@ -210,9 +214,9 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
     return PageOf[ClaimRow].model_validate(page)
 
 
-@router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
-async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Submit patches: manual corrections to the knowledge base. They are applied in the background.
+@router.post("/advisories/patches", status_code=202, responses=problems(NotFound, Conflict))
+async def submit_patches(access: WriteAdvisories, body: PatchRequest) -> QueuedWork:
+    """Submit patches: manual corrections to the advisory store. They are applied in the background.
 
     A patch can accept or retract a claim, override a fact, or add an alias for an advisory or product.
     """
@@ -220,9 +224,9 @@ async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWo
     return QueuedWork(item_id=item_id)
 
 
-@router.post("/knowledge/refresh", status_code=202)
-async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Run the knowledge base's daily refresh now.
+@router.post("/advisories/refresh", status_code=202)
+async def refresh_advisories(access: WriteAdvisories) -> QueuedWork:
+    """Run the advisory store's daily refresh now.
 
     The refresh downloads a new copy of each document that was added by URL. It also flags a fact as stale if
     no document has confirmed that fact for a long time.
@@ -231,8 +235,8 @@ async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
     return QueuedWork(item_id=item_id)
 
 
-@router.post("/knowledge/reprocess", status_code=202)
-async def reprocess_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Analyze all of the knowledge base's documents again, with the current settings and language model."""
+@router.post("/advisories/reprocess", status_code=202)
+async def reprocess_advisories(access: WriteAdvisories) -> QueuedWork:
+    """Analyze all of the advisory store's documents again, with the current settings and language model."""
     item_id = await service.start_maintenance(await _lock(access), "reprocess", access.audit_context(None))
     return QueuedWork(item_id=item_id)

@@ -1,4 +1,4 @@
-"""Request and response models for the advisory knowledge base."""
+"""Request and response models for the advisory store."""
 
 from typing import Annotated, Literal
 from uuid import UUID
@@ -16,7 +16,7 @@ Uri = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_URI_BY
 
 
 class SourceRequest(RequestModel):
-    """A file or URL to add to the knowledge base. If it already exists, omitted options keep their values."""
+    """A file or URL to add to the advisory store. If it already exists, omitted options keep their values."""
 
     uri: Uri = Field(description="The URL to download, or the name of an uploaded file.")
     publisher: Name | None = Field(None, description="Who is cited if the document names no publisher.")
@@ -39,8 +39,8 @@ class PatchRequest(ReasonRequest):
     patches: list[Patch] = Field(min_length=1, max_length=100)
 
 
-class KnowledgeSettingsRequest(ReasonRequest):
-    """Changes to the knowledge base's settings. Omitted settings keep their values."""
+class AdvisorySettingsRequest(ReasonRequest):
+    """Changes to the advisory store's settings. Omitted settings keep their values."""
 
     pack: str | None = Field(
         None, max_length=MAX_PACK_BYTES, description="YAML, or null for the built-in pack."
@@ -50,8 +50,8 @@ class KnowledgeSettingsRequest(ReasonRequest):
     wiki: bool = Field(True, description="Keep the articles up to date.")
 
 
-class KnowledgePack(ResponseModel):
-    """The YAML rules that say which facts the knowledge base extracts from documents."""
+class AdvisoryPack(ResponseModel):
+    """The YAML rules that say which facts the advisory store extracts from documents."""
 
     yaml: str
 
@@ -79,7 +79,7 @@ class ClaimQuery(PageQuery):
 
 
 class SearchQuery(RequestModel):
-    """A search of the knowledge base."""
+    """A search of the advisory store."""
 
     q: Name = Field(description="Words or an ID such as CVE-2024-7347.")
     limit: int = Field(10, ge=1, le=50, description="Maximum number of subjects, and of passages.")

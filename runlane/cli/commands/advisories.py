@@ -1,4 +1,4 @@
-"""The `runlane knowledge` commands."""
+"""The `runlane advisory` commands."""
 
 import asyncio
 import os
@@ -31,7 +31,7 @@ from runlane.knowledge.model import MAX_DOCUMENT_BYTES, SourceRank
 
 app = typer.Typer(no_args_is_help=True, help="Ingest advisories, search them and correct their facts.")
 
-PATH: Final = "/v1/knowledge"
+PATH: Final = "/v1/advisories"
 SOURCES: Final = f"{PATH}/sources"
 CLAIMS: Final = f"{PATH}/claims"
 POLL_S: Final = 0.5
@@ -125,7 +125,7 @@ def list_feeds(as_json: JsonFlag = False) -> None:
     elif feeds:
         print_rows(feeds, FEED_COLUMNS)
     else:
-        note("No public feeds are loaded. Run `runlane knowledge sync`.")
+        note("No public feeds are loaded. Run `runlane advisory sync`.")
 
 
 @app.command("add")
@@ -146,7 +146,7 @@ def add(
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait.")] = DEFAULT_TIMEOUT_S,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add security advisories to the knowledge base.
+    """Add security advisories to the advisory store.
 
     Accepts JSON (CVE, OSV or KEV), Markdown, HTML, PDF and text. Exits with code 10 if a document fails.
     """
@@ -173,7 +173,7 @@ def add(
 def add_sources(
     client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
 ) -> dict[str, Json]:
-    """Submit files, folders or URLs to the knowledge base.
+    """Submit files, folders or URLs to the advisory store.
 
     Returns the API's results, keyed by file name or URL. If `timeout_s` is not None, this waits for
     processing to finish and returns the final results.
@@ -213,7 +213,7 @@ def _uri(name: str) -> str:
 
 
 def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
-    """Submit one file or URL to the knowledge base and return the API's result.
+    """Submit one file or URL to the advisory store and return the API's result.
 
     If the file is unreadable or the URL is rejected, this returns a result with the status `failed` instead
     of raising, so that the caller can go on to the next document.
@@ -231,7 +231,7 @@ def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
     except OSError as error:
         reason = f"It cannot be read: {error.strerror}."
     except CommandError as error:
-        if error.cause.code != "knowledge.uri" and "uri" not in error.cause.fields:
+        if error.cause.code != "advisory.uri" and "uri" not in error.cause.fields:
             raise
         reason = error.cause.fields.get("uri", error.message)
     return {"uri": request["uri"], "status": "failed", "reason": reason, "warnings": [], "claims": 0}
@@ -253,14 +253,14 @@ def _print_source(name: str, source: Json) -> None:
 
 
 def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
-    """Wait until the knowledge base has no unfinished work items, and return its status from the API."""
+    """Wait until the advisory store has no unfinished work items, and return its status from the API."""
     started_at = reported_at = time.monotonic()
     while queued := (status := client.get(PATH))["queued_items"]:
         if time.monotonic() - started_at > timeout_s:
             message = (
                 f"{queued} work items are still queued after {timeout_s:g} s. Is a queue worker running?"
             )
-            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane knowledge sources")
+            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane advisory sources")
         if time.monotonic() - reported_at > PROGRESS_EVERY_S:
             note(
                 "Waiting for the queue worker to process the documents. "
@@ -272,7 +272,7 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
 
 
 def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
-    """POST a request that starts background work in the knowledge base, and print the result.
+    """POST a request that starts background work in the advisory store, and print the result.
 
     With `wait`, first wait for the work to finish, and raise `CommandError` if any of it failed.
     """
@@ -306,7 +306,7 @@ def search(
     limit: Annotated[int, typer.Option(min=1, max=50, help="Maximum number of subjects and passages.")] = 10,
     as_json: JsonFlag = False,
 ) -> None:
-    """Search the knowledge base for CVEs and other subjects, and for text in its documents."""
+    """Search the advisory store for CVEs and other subjects, and for text in its documents."""
     with open_client() as client:
         found = client.get(f"{PATH}/search", {"q": " ".join(words), "limit": limit})
     if as_json:
@@ -363,7 +363,7 @@ def list_subjects(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the subjects, such as CVEs, that the knowledge base has facts about."""
+    """List the subjects, such as CVEs, that the advisory store has facts about."""
     print_list(
         Listing(f"{PATH}/subjects", SUBJECT_COLUMNS, limit, None, as_json),
         {"conflicts": conflicts, "stale": stale},
@@ -378,7 +378,7 @@ def list_sources(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the files and URLs in the knowledge base, and whether each was processed successfully."""
+    """List the files and URLs in the advisory store, and whether each was processed successfully."""
     print_list(Listing(SOURCES, SOURCE_COLUMNS, limit, None, as_json), without_none(status=status))
 
 
@@ -414,7 +414,7 @@ def upgrade(
 
 @app.command("delete")
 def delete(source: SourceName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Delete a file or URL from the knowledge base, along with everything that was extracted from it."""
+    """Delete a file or URL from the advisory store, along with everything that was extracted from it."""
     with open_client() as client:
         deleted = client.delete(_source_path(source), reason)
         if wait:
@@ -454,7 +454,7 @@ def pin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Set a fact in the knowledge base manually, overriding what the documents say."""
+    """Set a fact in the advisory store manually, overriding what the documents say."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": value}], reason, f"Pinned {predicate} of {subject}.", as_json)
 
@@ -467,21 +467,21 @@ def unpin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Undo `runlane knowledge pin`, so that the fact's value comes from the documents again."""
+    """Undo `runlane advisory pin`, so that the fact's value comes from the documents again."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": None}], reason, f"Unpinned {predicate} of {subject}.", as_json)
 
 
 @app.command("bind")
 def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Tell the knowledge base that NAME is an alias of TARGET, such as another spelling of a product."""
+    """Tell the advisory store that NAME is an alias of TARGET, such as another spelling of a product."""
     patch: Json = {"action": "bind", "type": kind, "name": name, "target": target}
     _patch([patch], reason, f"Bound {name} to {target}.", as_json)
 
 
 @app.command("unbind")
 def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Remove an alias that was added with `runlane knowledge bind`, and reprocess the documents."""
+    """Remove an alias that was added with `runlane advisory bind`, and reprocess the documents."""
     _patch(
         [{"action": "bind", "type": kind, "name": name, "target": None}], reason, f"Unbound {name}.", as_json
     )
@@ -489,12 +489,12 @@ def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag =
 
 @app.command("refresh")
 def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Run the knowledge base's daily refresh now.
+    """Run the advisory store's daily refresh now.
 
     The refresh downloads each URL again if its copy is more than 12 hours old. It also marks a fact as stale
     if no document has confirmed it for a long time.
     """
-    _run(f"{PATH}/refresh", None, "Refreshed the knowledge base.", wait=wait, as_json=as_json)
+    _run(f"{PATH}/refresh", None, "Refreshed the advisory store.", wait=wait, as_json=as_json)
 
 
 @app.command("reprocess")
@@ -505,7 +505,7 @@ def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
 
 @app.command("status")
 def show_status(as_json: JsonFlag = False) -> None:
-    """Show the knowledge base's settings, language model token usage and queued work."""
+    """Show the advisory store's settings, language model token usage and queued work."""
     with open_client() as client:
         found = client.get(PATH)
     counted = found | {"recent_failures": len(get_field(found, "recent_failures", list[Json]))}
@@ -534,7 +534,7 @@ def configure(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change the knowledge base's settings.
+    """Change the advisory store's settings.
 
     If you change the pack, all documents are processed again.
     """

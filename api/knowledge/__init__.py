@@ -1,1 +1,0 @@
-"""The API for the advisory knowledge base."""
