@@ -34,7 +34,7 @@ from runlane.cli.watch import POLL_S, open_view
 from runlane.core.addresses import Network, is_network_allowed
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.local.embedded.urls import running_environment
-from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, JobStatus, RunStatus
+from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RATE_UNSUPPORTED, RUNS, JobStatus, RunStatus
 from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.telemetry.logs import configure
@@ -76,8 +76,8 @@ def exit_code(report: Json, fail_on: Sequence[str], *, allow_incomplete: bool = 
     - `RUN_CANCELLED`: The run was cancelled.
     - `CHECK_FAILED`: A finding matches `fail_on`.
     - `RUN_FAILED`: The run's summary has a warning, for example because the run failed or reached no host.
-    - `RUN_FAILED`: A failed job or a finding that was not rechecked may hide a match for `fail_on`, and
-      `allow_incomplete` is false.
+    - `RUN_FAILED`: A failed job, a tool that cannot keep to the rate limit or a finding that was not
+      rechecked may hide a match for `fail_on`, and `allow_incomplete` is false.
     - `RUN_FAILED`: `fail_on` has `exploited`, but no data says what is exploited.
     - `OK`: None of the above applies.
     """
@@ -110,14 +110,14 @@ def _list_doubts(report: Json, fail_on: Sequence[str]) -> list[str]:
         get_field(gap, "jobs", int) or 1  # A cancelled step may have no jobs.
         for gap in get_field(get_field(report, "summary", Json), "gaps", list[Json])
         if gap["status"] in (JobStatus.FAILED, JobStatus.CANCELLED)
-        or gap["reason"] == JobReason.PARTLY_FAILED
+        or gap["reason"] in (JobReason.PARTLY_FAILED, RATE_UNSUPPORTED)
     )
     unchecked = sum(
         count
         for severity, count in get_field(report, "not_rechecked", dict[str, int]).items()
         if severity in fail_on or "exploited" in fail_on
     )
-    counts = {"Jobs that failed or were cancelled": failed, "Earlier findings not rechecked": unchecked}
+    counts = {"Jobs that failed or did not run": failed, "Earlier findings not rechecked": unchecked}
     return [f"{label}: {count}." for label, count in counts.items() if count]
 
 

@@ -125,7 +125,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
-    coverages = await rechecks.read_coverages(conn, jobs, assets)
+    coverages = rechecks.read_coverages(jobs, assets)
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         async for chunk in read_ahead(chunks([job for job in jobs if job.tool_id == tool_id], FindingRecord)):
             seen: list[_Seen] = [

@@ -8,9 +8,9 @@ Source: `docs/adr/0036-resolve-only-on-proof.md`.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from runlane.core.redaction.scrub import scrub_text
@@ -32,6 +32,7 @@ from runlane.inventory.subjects import PinnedAsset
 from runlane.inventory.triage import IS_UNSETTLED, FindingStatus
 from runlane.inventory.upserts import to_json
 from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.tools.outcomes import DENIED
 
 _MAX_REASON_LENGTH: Final = 1_000
 
@@ -63,13 +64,6 @@ class _Recheck:
     status: FindingStatus | None
     reason: str | None = None
 
-
-_SERVICE_OBSERVATIONS: Final = """
-SELECT job.id, (SELECT o.attributes FROM run_observations o
-                WHERE o.workspace_id = job.workspace_id AND o.run_id = job.run_id
-                  AND o.entry_id = job.service_id) AS attributes
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[]) AS job (id, workspace_id, run_id, service_id)
-"""
 
 # A retest also needs evidence about a finding that is accepted or was resolved by hand.
 # OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
@@ -126,38 +120,14 @@ SELECT * FROM updated WHERE status <> before
 """
 
 
-async def read_coverages(
-    conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset]
-) -> dict[UUID, CheckCoverage]:
-    """Return the valid coverages by job ID.
-
-    For an external tool that reports no witness, it is what the same run saw of the job's service.
-    """
-    coverages = {
+def read_coverages(jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset]) -> dict[UUID, CheckCoverage]:
+    """Return the valid coverages by job ID."""
+    return {
         job.job_id: coverage
         for job in jobs
         if job.asset_id and job.asset_id in assets and (coverage := check_coverage(job.coverage))
         if coverage.host in assets[job.asset_id].hosts
     }
-    lacking = [
-        (job.job_id, job.workspace_id, job.run_id, job.service_id)
-        for job in jobs
-        if job.job_id in coverages and not coverages[job.job_id].witness and _is_external(job)
-    ]
-    for row in await conn.fetch(_SERVICE_OBSERVATIONS, *columns(lacking)) if lacking else ():
-        coverages[row["id"]] = replace(coverages[row["id"]], witness=_describe(row["attributes"] or {}))
-    return coverages
-
-
-def _is_external(job: MergeJob) -> bool:
-    return job.tool_id not in TOOLS or TOOLS[job.tool_id].toolset is not Toolset.PROBE
-
-
-def _describe(attributes: Mapping[str, Any]) -> dict[str, str]:
-    witness = {"protocol": attributes.get("service")}
-    if (page := attributes.get("webprobe") or attributes.get("httpx")) and page.get("status"):
-        witness["/"] = f"HTTP {page['status']} '{page.get('title') or page.get('server') or ''}'"
-    return {name: value for name, value in witness.items() if value}
 
 
 async def apply_rechecks(
@@ -236,12 +206,13 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     """Return how the application differs from the one that had the finding, or None if it is the same."""
     if finding.check_id in coverage.verified or f"{finding.check_id} {finding.url}" in coverage.verified:
         return None
-    if finding.url and _is_external(job) and not coverage.witness.keys() - {"protocol"}:
-        return "no web probe of this run saw the site before the tool ran"
+    # A program that was blocked is as silent as one that found nothing, whatever the probes saw.
+    if not coverage.witness and (job.tool_id not in TOOLS or TOOLS[job.tool_id].toolset is not Toolset.PROBE):
+        return f"{job.tool_id} does not show whether it was blocked. Verify the fix, and resolve it by hand"
     if not finding.witness:
         return "the run that found it could not identify it" if coverage.witness else None
     for name, before in finding.witness.items():
         is_relevant = not name.startswith("/") or (finding.url and finding.path.startswith(name))
-        if is_relevant and (now := coverage.witness.get(name, "not seen")) != before:
+        if is_relevant and (now := coverage.witness.get(name, "not seen")) not in (before, DENIED):
             return f"{name} was {before}, and is now {now}"
     return None

@@ -10,7 +10,7 @@ from typing import Final
 from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import StepDefinition
 from runlane.scanning.tools.connectors.manifest import ConnectorNetwork
-from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_headers
+from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
 from runlane.workspaces.api_keys import Scope
 
 _OPT_INS: Final = ("intrusive", "default_logins")
@@ -25,7 +25,7 @@ def check_permission(steps: Iterable[StepDefinition], *, may_intrude: bool) -> b
     for step in steps:
         causes = [
             *_find_causes(step),
-            *(() if step.connector else find_unknown_headers(step.config)),
+            *(() if step.connector else find_unknown_requests(step.config)),
             *(f"the option {name!r}" for name in _OPT_INS if step.config.get(name)),
         ]
         if causes and not may_intrude:

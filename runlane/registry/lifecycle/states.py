@@ -145,6 +145,9 @@ MAX_CLAIM_SIZE: Final = 100
 QUARANTINED: Final = "quarantined"
 """The failure reason of a job that appears to crash its workers."""
 
+RATE_UNSUPPORTED: Final = "rate_unsupported"
+"""The skip reason of a job whose tool cannot keep to a rate limit."""
+
 OUT_OF_SCOPE: Final = "out_of_scope"
 """The skip reason of a job whose host or port is excluded or not allowed."""
 

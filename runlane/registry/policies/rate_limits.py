@@ -33,6 +33,7 @@ from runlane.inventory.targets.networks import pin_network_by_id
 from runlane.registry.definitions.model import Definition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
+from runlane.registry.lifecycle.states import RATE_UNSUPPORTED
 from runlane.registry.policies import exclusions
 from runlane.scanning.tools import TOOLS, RateControl
 from runlane.scanning.tools.workloads import estimate_packets, job_timeout_s, required_rate
@@ -54,9 +55,6 @@ HEAD_JOBS: Final = 8
 
 LINGER_S: Final = 30
 """How long a lost, released or cancelled attempt keeps its share. Its worker may still be sending."""
-
-RATE_UNSUPPORTED: Final = "rate_unsupported"
-"""Skip reason for a rate-limited job whose tool cannot be throttled."""
 
 StepKey: TypeAlias = tuple[UUID, str]
 """A run id and a step id."""

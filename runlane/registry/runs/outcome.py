@@ -18,12 +18,12 @@ from runlane.registry.lifecycle.states import (
     NO_WORKER,
     OUT_OF_SCOPE,
     QUARANTINED,
+    RATE_UNSUPPORTED,
     RUNS,
     JobStatus,
     RunStatus,
     StepStatus,
 )
-from runlane.registry.policies.rate_limits import RATE_UNSUPPORTED
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.tools import Category

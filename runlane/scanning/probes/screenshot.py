@@ -22,7 +22,7 @@ from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.web import TIME_BUDGET, candidate_urls, web_result
 from runlane.scanning.tools import TOOLS
 from runlane.scanning.tools.browser import ENVIRONMENT, EXECUTABLES, FLAGS, PATH_VARIABLE, can_use_sandbox
-from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_harmless
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_file, is_harmless
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions
 from runlane.scanning.tools.records import MAX_PNG_BYTES
@@ -95,7 +95,7 @@ class _RequestFilter:
         is_entry = url in self._start_urls or event.get("redirectedRequestId") in self._entry_requests
         if is_entry:
             self._entry_requests.add(event["requestId"])
-        return method in ("GET", "HEAD") and (is_entry or is_harmless(url))
+        return method in ("GET", "HEAD") and (is_entry or is_harmless(url) or is_file(url))
 
 
 class SharedBrowser:

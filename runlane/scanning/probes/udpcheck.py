@@ -37,13 +37,14 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     refused: set[str] = set()
     unfinished: set[str] = set()
     unusable: set[str] = set()
-    is_reachable = False
+    is_reachable = has_sent = False
 
     async def run(check: Check, exchange: Exchange, port: int) -> None:
-        nonlocal is_reachable
+        nonlocal is_reachable, has_sent
         if port in job.options.denied.ports or not any(low <= port <= high for low, high in ranges):
             unfinished.add(check.id)
             return
+        has_sent = True
         requests = [render(exchange.send, {"value": render(value, {})}) for value in check.values]
         control = check.control and asyncio.create_task(_answers(egress, (address, port), check.control))
         try:
@@ -86,6 +87,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             for port in [job.target.port] if job.target.port else check.ports:
                 if check.udp:
                     group.create_task(run_isolated(check, check.udp, port))
+    if not has_sent:
+        return ProbeResult()  # The scan's ports include none of the checks'.
     if unusable and is_reachable:
         job.omissions.add("The service gave no usable answer. Check it by hand.", *sorted(unusable))
     finished = {check.id for check in checks} - unfinished - unusable

@@ -125,6 +125,10 @@ class WebClient:
         self.start = candidate_urls(job.target)[0]
         self.start_urls = list(select_start_urls(job.options.texts("start_urls") or (), self.start))
         """Further pages at which a crawl begins."""
+        self.entry_redirects: dict[str, Url] = {}
+        """By path, the pages to which the site redirects any visitor, such as its login page."""
+        self.withheld: list[str] = []
+        """The path of each redirect or check that only an intrusive scan requests."""
         self.exclusions = job.options.path_exclusions()
         self.omissions = job.omissions
         self._is_intrusive = job.options.is_intrusive

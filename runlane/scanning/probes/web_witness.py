@@ -18,8 +18,9 @@ from runlane.core.hosts import is_under
 from runlane.scanning.probes.job import EgressDenied
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
 from runlane.scanning.probes.web import NoHttpResponse, WebClient
+from runlane.scanning.probes.web_detectors import find_listing
 from runlane.scanning.probes.webprobe import follow_redirects
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import DENIED, JobReason
 from runlane.scanning.tools.urls import Url
 
 _SAMPLE_BYTES: Final = 16_384
@@ -45,9 +46,9 @@ class Page:
     """The features that do not vary between requests, or with the URL."""
 
     @classmethod
-    async def follow(cls, client: WebClient, first: WebResponse) -> Self:
-        last = (await follow_redirects(client, first, same_origin=True))[0][-1]
-        return cls(last, _describe(last, first.url))
+    async def follow(cls, client: WebClient, first: WebResponse, *, is_entry: bool = False) -> Self:
+        last = (await follow_redirects(client, first, same_origin=True, is_entry=is_entry))[0][-1]
+        return cls(last, describe_page(last, first.url))
 
     @property
     def is_login(self) -> bool:
@@ -57,17 +58,9 @@ class Page:
         )
 
     @property
-    def is_dead_end(self) -> bool:
-        """Whether this is an HTML page with no link, script or frame of its own site, as a notice is."""
-        page = self.response
-        references = (
-            tag.attributes.get("href" if tag.name == "a" else "src")
-            for tag in page.page.tags
-            if tag.name in ("a", "script", "frame", "iframe")
-        )
-        urls = (page.links.resolve(page.url, each) for each in references if each)
-        is_page = 200 <= page.status < 300 and bool(page.page.tags)
-        return is_page and not any(url and url.origin == page.url.origin for url in urls)
+    def is_shell(self) -> bool:
+        """Whether the page leaves its text to scripts, as a single-page application does."""
+        return not any(tag.name in ("h1", "h2", "p") for tag in self.response.page.tags)
 
     @property
     def is_interstitial(self) -> bool:
@@ -85,10 +78,8 @@ class Witness:
     @classmethod
     async def take(cls, client: WebClient, url: Url, front: WebResponse | None = None) -> Self:
         """Request the directory `url`, unless its response `front` is given, and a random path in it."""
-        page = await Page.follow(client, front) if front else await request_page(client, url)
-        # The prefix makes `_WORD` skip the name in a page that repeats it.
-        random = replace(url, path=f"{url.path}0{secrets.token_hex(12)}")
-        return cls(page, await request_page(client, random))
+        page = await Page.follow(client, front) if front else await request_page(client, url, is_entry=True)
+        return cls(page, await request_page(client, choose_missing(url), is_entry=True))
 
     def __str__(self) -> str:
         front, missing = (page.description if page else "no response" for page in (self.front, self.missing))
@@ -102,8 +93,11 @@ class Witness:
     def has_page(self, page: Page) -> bool:
         return any(own and own.description == page.description for own in (self.front, self.missing))
 
-    def find_obstacle(self, domain: str | None) -> Inconclusive | None:
-        """Return what keeps the scanner from the application's pages, if anything."""
+    def find_obstacle(self, domain: str | None, *, has_content: bool) -> Inconclusive | None:
+        """Return what keeps the scanner from the application's pages, if anything.
+
+        One page on every path counts as a block, unless `has_content` says that the scan got past it.
+        """
         if not (self.front and self.missing):
             return None
         url, target = self.front.response.url, self.missing.response.redirect
@@ -113,8 +107,9 @@ class Witness:
             return Inconclusive(JobReason.LOGIN_REQUIRED, detail)
         if not is_uniform:
             return None
-        if self.front.is_interstitial or self.front.is_dead_end:
-            detail = f"{url.origin} answers every path with {self.front.description}."
+        is_page = 200 <= self.front.response.status < 300 and bool(self.front.response.page.tags)
+        if self.front.is_interstitial or (is_page and not has_content):
+            detail = f"{url.origin} answers every path with {self.front.description}, as a block page does."
             return Inconclusive(JobReason.BLOCKED, detail)
         # A site may move to HTTPS or to another of the target's names, which gets its own scan.
         if target is None or target.host == url.host:
@@ -126,19 +121,45 @@ class Witness:
         return None
 
 
-async def request_page(client: WebClient, url: Url, *, is_anonymous: bool = False) -> Page | None:
+async def request_page(
+    client: WebClient, url: Url, *, is_anonymous: bool = False, is_entry: bool = False
+) -> Page | None:
     with suppress(NoHttpResponse, EgressDenied):
-        return await Page.follow(client, await client.get(url, is_anonymous=is_anonymous))
+        return await Page.follow(client, await client.get(url, is_anonymous=is_anonymous), is_entry=is_entry)
     return None
+
+
+def choose_missing(directory: Url) -> Url:
+    # The prefix makes `_WORD` skip the name in a page that repeats it.
+    return replace(directory, path=f"{directory.path}0{secrets.token_hex(12)}")
+
+
+async def describe_directory(client: WebClient, url: Url, site: Witness, *, has_front: bool) -> str | None:
+    """Return what sets a directory apart from its site, or None if nothing does.
+
+    A proxy may route the directory to an application of its own. Without the route, the site answers instead,
+    so a file that is missing then proves no fix. `has_front` allows requesting the directory itself.
+    """
+    features = []
+    if missing := await request_page(client, choose_missing(url)):
+        if missing.is_login or missing.response.status == 403:
+            return DENIED
+        if not site.has_page(missing):
+            features.append(f"missing pages: {missing.description}")
+    front = await request_page(client, url) if has_front else None
+    if front and front.response.status == 200 and not (site.has_page(front) or find_listing(front.response)):
+        features.append(f"front page: {front.description}")
+    return f"an application ({', '.join(features)})" if features else None
 
 
 def has_credentials(headers: Mapping[str, str]) -> bool:
     return any(map(_CREDENTIAL_HEADER.search, headers))
 
 
-def _describe(response: WebResponse, requested: Url) -> str:
+def describe_page(response: WebResponse, requested: Url) -> str:
     if response.redirect:
-        return f"a redirect to {response.redirect.origin}"
+        path = response.redirect.path if response.redirect.origin == requested.origin else ""
+        return f"a redirect to {response.redirect.origin}{' '.join(_WORD.findall(path))[:_MAX_TITLE_LENGTH]}"
     summary = f"HTTP {response.status}"
     if title := response.page.title:
         for echo in (requested.path, response.url.path):

@@ -27,11 +27,19 @@ from runlane.scanning.probes.web import (
     web_result,
 )
 from runlane.scanning.probes.web_detectors import find_match, shows_product
-from runlane.scanning.probes.web_witness import Page, Witness, has_credentials, request_page
+from runlane.scanning.probes.web_witness import (
+    Page,
+    Witness,
+    describe_directory,
+    describe_page,
+    has_credentials,
+    request_page,
+)
 from runlane.scanning.probes.webcrawl import Crawler, Link
 from runlane.scanning.probes.webprobe import follow_redirects
 from runlane.scanning.tools import TOOLS
 from runlane.scanning.tools.checks.model import Check, HttpRule, search
+from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.urls import MASK, Url, parse_url
@@ -40,6 +48,8 @@ DEFAULT_DIRECTORIES: Final = 50
 MAX_DIRECTORIES: Final = 500
 
 _MAX_DIRECTORY_DEPTH: Final = 20
+_MIN_PAGES: Final = 4
+"""The different pages that show a site to be more than a block page, which may link to a few of its own."""
 _MAX_FAILURES: Final = 8
 """Consecutive requests that are unanswered or rate limited before the job gives up."""
 _NO_RESPONSE: Final = 444
@@ -78,7 +88,11 @@ class _Checker:
         self._crawled = set(client.start_urls)
         self._deferred: list[str] = []
         """Earlier findings in pages that may be actions. They are rechecked only if the crawl gets there."""
-        self._directories: set[str] = set()
+        self._directories: dict[str, bool] = {}
+        """The crawl's directories, and whether each may be requested itself, rather than only its files."""
+        self._pages: set[str] = set()
+        """Descriptions of the first different pages of the crawl."""
+        self._has_script = False
         self._products: dict[tuple[Check, str], None] = {}
         """The top-level directories whose pages mention a check's product, in the order found."""
         self._links: list[Url] | None = None
@@ -102,6 +116,7 @@ class _Checker:
         if self._job.target.known_findings and (change := await self._find_change()):
             self._covered.clear()
             self._problem = change
+        witness: dict[str, str] = {}
         if self._covered:
             for check, rule in self._rules.items():
                 for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
@@ -110,10 +125,16 @@ class _Checker:
             deferred, self._deferred = self._deferred, []
             unsettled -= {each.partition(" ")[2] for each in deferred}
             unsettled |= await self._recheck_findings(deferred)
+            witness = await self._describe_directories()
             self._note(await self._find_change())
-        for each in self._witnesses.values():
-            self._note(each.find_obstacle(self._job.target.domain))
-        witness = {directory: str(each) for directory, each in self._witnesses.items()}
+        for directory, each in self._witnesses.items():
+            witness[directory] = str(each)
+            is_application = self._has_script and each.front is not None and each.front.is_shell
+            has_content = is_application or len(self._pages) >= _MIN_PAGES
+            self._note(each.find_obstacle(self._job.target.domain, has_content=has_content))
+        if withheld := set(self._client.withheld):
+            detail = f"URLs that were not requested: {len(withheld)}, such as {min(withheld):.100}"
+            self._note(Inconclusive(JobReason.WITHHELD, detail))
         if has_credentials(self._job.options.headers()):
             witness["the scan's login"] = "sent"
         coverage: dict[str, object] = {
@@ -142,7 +163,7 @@ class _Checker:
         if page is not None and (page.status, directory, self._root.scheme) == (404, "/", "https"):
             page = self._index = await self._find_plain_root() or page
         if page is not None:
-            chain, problem = await follow_redirects(self._client, page, same_origin=True)
+            chain, problem = await follow_redirects(self._client, page, same_origin=True, is_entry=True)
             self._note(problem)
             await self._check_page(page)
             if directory == "/" and await self._is_conclusive(page):
@@ -188,7 +209,7 @@ class _Checker:
             if checks[check_id] in self._page_rules and (current := await self._find_unmasked(location)):
                 location = current
                 self._crawled.add(current)
-            is_allowed = location in self._crawled or self._client.may_follow(location)
+            is_allowed = location in self._crawled or is_file(location) or self._client.may_follow(location)
             if checks[check_id] in self._page_rules and not is_allowed:
                 self._deferred.append(f"{check_id} {text}")
                 unsettled.add(text)
@@ -308,6 +329,29 @@ class _Checker:
                 return False
         return True
 
+    async def _describe_directories(self) -> dict[str, str]:
+        """Return the witness of each directory above a current or earlier finding, if it has its own."""
+        found = {f"{check.id} {url}" for (check, url), matched in self._results.items() if matched}
+        rules, has_front = {check.id: rule for check, rule in self._rules.items()}, dict[str, bool]()
+        for check_id, _, text in (each.partition(" ") for each in found | {*self._job.target.known_findings}):
+            if check_id in rules and (url := self._root.join(text)):
+                # A fix may remove the page that has the finding, or a directory in the check's own path.
+                own = [path.partition("?")[0] for path in rules[check_id].paths]
+                above = min((url.path.removesuffix(path) for path in own), key=len, default=url.path) + "/"
+                for slash in list(re.finditer("(?<=.)/", url.path))[:_MAX_DIRECTORY_DEPTH]:
+                    path = url.path[: slash.end()]
+                    is_above = above.startswith(path) and path != url.path
+                    has_front[path] = has_front.get(path, False) or (is_above and self._may_request(path))
+        witness = {}
+        for path in has_front.keys() - self._witnesses.keys():
+            url, site = self._locate(path, "/"), self._witnesses["/"]
+            if description := await describe_directory(self._client, url, site, has_front=has_front[path]):
+                witness[path] = description
+        return witness
+
+    def _may_request(self, directory: str) -> bool:
+        return self._directories.get(directory) or self._client.may_follow(self._locate(directory, "/"))
+
     async def _find_change(self) -> Inconclusive | None:
         """Take the witnesses again, to notice a block or an outage that began during the job."""
         for directory, before in self._witnesses.items():
@@ -347,6 +391,10 @@ class _Checker:
         if response is not None:
             self._crawled.add(link.url)
             await self._check_page(response)
+            if response.status == 200 and response.is_html and len(self._pages) < _MIN_PAGES:
+                self._pages.add(describe_page(response, link.url))
+            if link.source == "script" and response.status == 200 and not response.is_html:
+                self._has_script |= not response.body.lstrip().startswith(b"<")
             if response.is_html and link.url.path.count("/") > 1:
                 top = f"/{link.url.path.split('/')[1]}/"
                 for check, rule in self._rules.items():
@@ -359,7 +407,8 @@ class _Checker:
             linked = (response.links.resolve(link.url, each) for each in references if each)
             urls += (url for url in dict.fromkeys(linked) if url and url.origin == self._root.origin)
         for url in urls:
-            is_known = (url is link.url and link.is_trusted) or self._client.may_follow(url)
+            is_trusted = url is link.url and link.is_trusted
+            is_known = is_trusted or self._client.may_follow(url) or (url is not link.url and is_file(url))
             path = "/"
             for depth, segment in enumerate(url.path.split("/")[1:-1]):
                 # No more than `MAX_DIRECTORIES` can be checked, so a full set is reported as an omission.
@@ -370,11 +419,11 @@ class _Checker:
                     self._job.omissions.add(note, path)
                     break
                 path += f"{segment}/"
-                if path in self._directories:
-                    continue
-                if not (is_known or self._client.may_follow(self._locate(path, "/"))):
-                    break  # The directory may be an action, as in `/jobs/1/retry/now`.
-                self._directories.add(path)
+                # A directory may be an action, as in `/jobs/1/retry/now` and `/jobs/1/retry/icon.png`.
+                may_request = self._may_request(path) or (is_trusted and not is_file(url))
+                if not (is_known or may_request):
+                    break
+                self._directories[path] = may_request
 
     async def _check_page(self, page: WebResponse) -> None:
         for check, rule in self._page_rules.items():
@@ -388,6 +437,10 @@ class _Checker:
     async def _run_check(self, check: Check, directory: str) -> None:
         rule, results = self._rules[check], []
         for path in rule.paths:
+            url = self._locate(directory, path)
+            if not (self._directories.get(directory, True) or self._client.may_follow(url)):
+                self._client.withheld.append(url.path)
+                continue
             results.append(await self._try_path(check, directory, path))
             # Each exposed file is a finding, but the paths of a product or a login are alternatives.
             if results[-1] and (rule.product or check.default_login or path == "/"):

@@ -29,7 +29,7 @@ from runlane.scanning.probes.web import (
 )
 from runlane.scanning.probes.web_detectors import find_listing
 from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.harmless import has_harmless_query, is_document
+from runlane.scanning.tools.harmless import has_harmless_query, is_document, is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
 from runlane.scanning.tools.urls import Url
@@ -333,7 +333,7 @@ def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Ite
     """Mark the links that the page shows to be harmless.
 
     These are the redirect that every visitor of a start page follows, a redirect that only adds a slash, the
-    subdirectories in a directory listing, and the HTML files next to a page that was served from a file.
+    entries of a directory listing, a page's scripts, and the HTML files next to a page served from a file.
     """
     is_listing = find_listing(page) is not None
     is_static = is_listing or {"last-modified", "etag"} <= page.headers.keys()
@@ -344,9 +344,9 @@ def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Ite
             yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
         else:
             is_subdirectory = url.path.startswith(page.url.path) and url.path.endswith("/") and not url.query
-            yield replace(
-                link, is_trusted=(is_listing and is_subdirectory) or (is_static and is_document(url))
-            )
+            is_trusted = (is_listing or link.source == "script") and is_file(url)
+            is_trusted |= (is_listing and is_subdirectory) or (is_static and is_document(url))
+            yield replace(link, is_trusted=is_trusted)
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: Omissions) -> list[str]:

@@ -27,6 +27,7 @@ from runlane.scanning.probes.web import (
 )
 from runlane.scanning.probes.webcrawl import find_names
 from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import Url
 
@@ -58,7 +59,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             except NoHttpResponse as error:
                 is_reachable = error.inconclusive.reason is JobReason.TLS_REJECTED
                 return web_result(coverage, error.inconclusive, reachable=is_reachable)
-            chain, problem = await follow_redirects(client, response)
+            chain, problem = await follow_redirects(client, response, is_entry=True)
             await emit(await _build_record(client, chain, job.target.domain))
             result = web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
             return replace(result, complete=False) if job.omissions.has_failure else result
@@ -85,9 +86,11 @@ async def _request_root(client: WebClient, url: Url) -> WebResponse:
 
 
 async def follow_redirects(
-    client: WebClient, first: WebResponse, *, same_origin: bool = False
+    client: WebClient, first: WebResponse, *, same_origin: bool = False, is_entry: bool = False
 ) -> tuple[list[WebResponse], Inconclusive | None]:
     """Follow the redirects from the response `first` as long as they stay on hosts that may be scanned.
+
+    They must also lead to harmless URLs, unless `is_entry` says that an ordinary visitor gets them too.
 
     Returns `(responses, problem)`. `responses` starts with `first`. `problem` says what prevented reaching
     the real page, such as a firewall block or a server error, and is None if nothing did.
@@ -96,6 +99,13 @@ async def follow_redirects(
     while (location := _next_location(chain[-1])) is not None:
         if same_origin and location.origin != first.url.origin:
             break
+        if is_entry:
+            client.entry_redirects[location.path] = location
+        elif not (client.may_follow(location) or _is_same_page(client, chain[-1].url, location)):
+            if location.path not in client.entry_redirects:
+                client.withheld.append(location.path)
+                break
+            location = client.entry_redirects[location.path]
         if len(chain) > MAX_REDIRECTS:
             if all(response.url != location for response in chain):  # A loop hides no page.
                 note = f"Only {MAX_REDIRECTS} redirects were followed. Scan the final URL."
@@ -108,6 +118,13 @@ async def follow_redirects(
         except NoHttpResponse as error:
             return chain, replace(error.inconclusive, reason=JobReason.INCOMPLETE)
     return chain, first.inconclusive or chain[-1].inconclusive
+
+
+def _is_same_page(client: WebClient, url: Url, location: Url) -> bool:
+    """Return whether a redirect only adds a slash, or a harmless prefix such as a language."""
+    prefix = location.path.rstrip("/").removesuffix(url.path.rstrip("/"))
+    is_same = prefix != location.path.rstrip("/") and location.query in ("", url.query)
+    return is_same and client.may_follow(replace(url, path=f"{prefix}/", query=""))
 
 
 def _next_location(response: WebResponse) -> Url | None:
@@ -169,7 +186,7 @@ async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
     links = (tag.attributes for tag in response.page.tags if tag.name == "link")
     icons = (link.get("href", "") for link in links if "icon" in link.get("rel", "").lower().split())
     url = resolve_link(response.url, next(icons, "/favicon.ico"))
-    if url is None or url.origin != response.url.origin or not client.may_follow(url):
+    if url is None or url.origin != response.url.origin or not (is_file(url) or client.may_follow(url)):
         return None
     try:
         favicon = await client.get(url)

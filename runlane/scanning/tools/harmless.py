@@ -36,14 +36,20 @@ _TOP_DIRECTORIES: Final = """
 
 _WORD: Final = rf"(?:{'|'.join(_PAGE_WORDS)}|v?[0-9]+)"
 _NAME: Final = rf"{_WORD}(?:[-_]{_WORD})*"
+_FILE_TYPE: Final = (
+    r"(?:m?js|css|map|txt|md|pdf|ico|png|jpe?g|gif|svg|webp|avif|woff2?|[ot]tf|eot|mp[34]|webm)"
+)
 _PAGE: Final = (
     rf"(?:(?:{'|'.join(_TOP_DIRECTORIES)})/)?(?:{_NAME}/)*"
-    rf"(?:{_NAME}(?:\.(?:html?|php|aspx?|jsp|json|xml))?|default\.aspx?)?"
+    rf"(?:{_NAME}(?:\.(?:html?|php|aspx?|jsp|json|xml|{_FILE_TYPE}))?|default\.aspx?)?"
 )
 # A directory such as `run.php/` would be a program that gets the rest of the path as its argument.
+_DIRECTORY: Final = r"\.?[\w@~+-]+(?:\.[0-9][\w-]*)*/"
+_FILE_NAME: Final = rf"(?:[\w@~+.-]|%20)+\.{_FILE_TYPE}"
+# A file type alone shows nothing, because frameworks route `/users/5/follow.js` like `/users/5/follow`.
 _FILE: Final = (
-    r"(?:\.?[\w@~+-]+(?:\.[0-9][\w-]*)*/)*(?:\.[\w.-]+|(?:[\w@~+.-]|%20)+"
-    r"\.(?:m?js|css|map|txt|md|pdf|ico|png|jpe?g|gif|svg|webp|avif|woff2?|[ot]tf|eot|mp[34]|webm))"
+    rf"(?:{_DIRECTORY})*(?:\.[\w.-]+|(?:assets|css|dist|fonts|js|lib|static|vendor|wp-content|wp-includes)/"
+    rf"(?:[a-z_@][\w@~+-]*(?:\.[0-9][\w-]*)*/)*{_FILE_NAME})"
 )
 _PARAMETER: Final = (
     r"(?:(?:id|p|page|page_id|offset|year|month)=[0-9]{1,12}|(?:lang|locale|hl)=[a-z]{2}(?:[-_][a-z]{2})?"
@@ -74,9 +80,18 @@ the probes speak are exempt.
 
 
 def is_harmless(url: Url) -> bool:
-    """Return whether a URL names a static file, or a page whose path and query have only known parts."""
+    """Return whether a URL names a dot file or an asset, or a page whose path and query have known parts."""
+    return _matches(HARMLESS_TARGET_PATTERN, url)
+
+
+def is_file(url: Url) -> bool:
+    """Return whether a URL looks like a static file. It is harmless if a page loads it for every visitor."""
+    return _matches(rf"/(?:{_DIRECTORY})*{_FILE_NAME}(?:\?{_VERSION})?$", url)
+
+
+def _matches(pattern: str, url: Url) -> bool:
     target = f"{url.path}?{url.query}" if url.query else url.path
-    return compile_pattern(f"(?i)^{HARMLESS_TARGET_PATTERN}").search(target.encode()) is not None
+    return compile_pattern(f"(?i)^{pattern}").search(target.encode()) is not None
 
 
 def has_harmless_query(url: Url) -> bool:

@@ -45,11 +45,15 @@ def find_intrusive_options(tool_id: str, options: Mapping[str, Any]) -> Iterator
         yield f"the header {name!r}"
 
 
-def find_unknown_headers(options: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a phrase for each header that is neither a stored secret nor a plain description of the client.
+def find_unknown_requests(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a phrase for each start URL and header that needs the permission, but not the option.
 
-    Any other header may be a command, as `SOAPAction` is, and any other value may be an exploit.
+    A start URL may be harmless or name an application's top directory. A header may be a stored secret or a
+    plain description of the client. Any other may be a command, as `SOAPAction` is, or an exploit.
     """
+    for url in map(parse_url, options.get("start_urls") or ()):
+        if not (is_harmless(url) or re.fullmatch(r"/[\w~-]+/?", url.path)):
+            yield f"the start URL with the path {url.path!r:.100}"
     for name, value in (options.get("headers") or {}).items():
         if isinstance(value, str) and not (_PLAIN_HEADER.fullmatch(name) and _PLAIN_VALUE.fullmatch(value)):
             yield f"the header {name!r}"

@@ -16,6 +16,8 @@ COVERAGE_DROPPED: Final = (
     "The report of what was scanned is invalid or too long, so nothing can be closed or resolved. "
     "Scan fewer ports, pages or checks at once."
 )
+DENIED: Final = "denied"
+"""The witness of a directory that now refuses access, which is a fix whatever was in it."""
 
 
 class JobReason(StrEnum):

@@ -176,7 +176,7 @@ async def test_unreachable_finding_closes_after_the_period_and_alerts_if_it_retu
     assert types(back) == ["vulnerability.reopened"]
 
 
-async def test_external_tool_resolves_nothing_on_a_site_that_the_run_did_not_probe(
+async def test_external_tool_without_a_witness_resolves_nothing(
     merge_harness: MergeHarness,
 ) -> None:
     for minute, found in enumerate(([finding()], [], [])):
@@ -184,7 +184,7 @@ async def test_external_tool_resolves_nothing_on_a_site_that_the_run_did_not_pro
         await merge_harness.merge(FINDINGS, job)
 
     row = await merge_harness.row(ROW)
-    assert (row["status"], "no web probe" in row["status_reason"]) == ("open", True)
+    assert (row["status"], "whether it was blocked" in row["status_reason"]) == ("open", True)
 
 
 async def test_finding_events_include_the_run_id(merge_harness: MergeHarness) -> None:

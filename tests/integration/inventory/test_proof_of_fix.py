@@ -122,6 +122,51 @@ def silent_udp(_folder: Path, port: int) -> Iterator[None]:
         yield
 
 
+def dnsmasq(*options: str) -> Server:
+    def start(folder: Path, port: int) -> AbstractContextManager[object]:
+        argv = [require_program("dnsmasq"), "-d", "-C", os.devnull, "--no-resolv", "--bind-interfaces"]
+        return run_daemon([*argv, "-a", ADDRESS, "-p", str(port), *options], folder, (ADDRESS, port))
+
+    return start
+
+
+def weak_dh(rules: str) -> Server:
+    """Serve TLS with a 1024-bit Diffie-Hellman group, unless `rules` replace its ciphers."""
+
+    def start(folder: Path, port: int) -> AbstractContextManager[object]:
+        openssl = require_program("openssl")
+        for command in (
+            "dhparam -dsaparam -out dh.pem 1024",
+            f"req -x509 -newkey rsa:2048 -nodes -subj /CN={HOST} -keyout key.pem -out cert.pem",
+        ):
+            subprocess.run([openssl, *command.split()], cwd=folder, check=True, capture_output=True)
+        tls = "ssl_certificate cert.pem; ssl_certificate_key key.pem; ssl_dhparam dh.pem;"
+        tls += "ssl_protocols TLSv1.2; ssl_ciphers DHE-RSA-AES128-SHA:@SECLEVEL=0;"
+        return run_nginx(folder, f"{tls} server {{ listen {ADDRESS}:{port} ssl; {rules} }}")
+
+    return start
+
+
+def banning(server: Server) -> Server:
+    """Forward to `server` until a ClientHello has no session ID, as in nmap's scripts, and then drop all."""
+
+    @contextmanager
+    def start(folder: Path, port: int) -> Iterator[None]:
+        inner = free_port(ADDRESS)
+        rules = f"""defaults\n mode tcp\n timeout connect 9s\n timeout client 9s\n timeout server 9s
+            listen front\n bind {ADDRESS}:{port}\n server inner {ADDRESS}:{inner}
+            tcp-request inspect-delay 1s
+            tcp-request content set-var(proc.banned) int(1) if {{ req.payload(43,1) -m bin 00 }}
+            tcp-request content reject if {{ var(proc.banned) -m found }}
+            """
+        write_files(folder, {"proxy.conf": rules.rstrip(" ")})
+        argv = [require_program("haproxy"), "-db", "-f", "proxy.conf"]
+        with server(folder, inner), run_daemon(argv, folder, (ADDRESS, port)):
+            yield
+
+    return start
+
+
 def zones(records: Mapping[str, str | None], *transferable: str) -> Server:
     return lambda folder, port: run_nsd(folder, (ADDRESS, port), records, transferable)
 
@@ -167,6 +212,7 @@ class Weakness:
     resolved: Mapping[str, Server]
     unreachable: Mapping[str, Server] = field(default_factory=dict)
     options: Mapping[str, object] = field(default_factory=dict)
+    with_nmap: bool = False
 
 
 def dot_files(rule: str) -> Server:
@@ -178,6 +224,29 @@ def account(rule: str, rules: str = "") -> Server:
     return site(f"location = /.env {{ return 404; }} location /account/ {{ {rule} }} {LOGIN} {rules}")
 
 
+def routed(route: str, upstream: str = "") -> Server:
+    """Apply `route` below /account/ in a proxy that has no other leak. `upstream` configures its backend."""
+
+    def start(folder: Path, port: int) -> AbstractContextManager[object]:
+        backend = f"{ADDRESS}:{free_port(ADDRESS)}"
+        location = route and f"location /account/ {{ {route.replace('BACKEND', backend)} }}"
+        rules = f"location / {{ return 404; }} location = / {{ return 200 '{SHOP}'; }} {location}"
+        return site(f"{rules} }} server {{ listen {backend}; {upstream}")(folder, port)
+
+    return start
+
+
+SHOP = "<title>Shop</title><a href=/account/>"
+PROXY = "proxy_pass http://BACKEND;"
+API = "error_page 403 404 =404 @missing; location @missing { return 404 'No such endpoint'; }"
+API += "location = /account/ { return 404; }"
+NO_FILE = "location ~ env$ { return 404; }"
+UNROUTED = {
+    "unrouted": routed(""),
+    "upstream gone": routed(f"proxy_pass http://{ADDRESS}:1; error_page 502 =404 /gone;"),
+    "sent home": routed("return 302 /;"),
+    "another upstream": routed("return 404 'no route';"),
+}
 LOGIN = "location = /login { return 200 '<title>Sign in</title><input type=password>'; }"
 SESSION = "if ($cookie_session != 1) { return 302 /login; }"
 SITE_OBSTACLES = {
@@ -234,6 +303,19 @@ WEAKNESSES = {
         site(SPA),
         open={"maintenance with the same title": site("return 200 '<title>Shop</title>';")},
         resolved={"deleted": site(SPA.replace("$uri", "/none"))},
+    ),
+    "web behind a proxy": Weakness(
+        "webcheck",
+        "exposed-env",
+        routed(PROXY),
+        open=UNROUTED,
+        resolved={"deleted": routed(PROXY, NO_FILE), "denied": routed("deny all;")},
+    ),
+    "API behind a proxy": Weakness(
+        "webcheck", "exposed-env", routed(PROXY, API), UNROUTED, {"deleted": routed(PROXY, API + NO_FILE)}
+    ),
+    "plain directory": Weakness(
+        "webcheck", "exposed-env", routed("index none;"), open={}, resolved={"removed": routed("")}
     ),
     "web with a session": Weakness(
         "webcheck",
@@ -304,6 +386,16 @@ WEAKNESSES = {
         options={"default_logins": True},
         unreachable={"stopped": nothing},
     ),
+    "open resolver": Weakness(
+        "udpcheck",
+        "dns-open-resolver",
+        dnsmasq("--address=/#/"),
+        open={"no upstream": dnsmasq()},
+        resolved={
+            "authoritative only": dnsmasq(f"--auth-server=ns.test,{ADDRESS}", "--auth-zone=lab.test"),
+            "no recursion": zones(OPEN_ZONE),
+        },
+    ),
     "DNS alias": Weakness(
         "dnscheck",
         "stale-cname",
@@ -335,7 +427,20 @@ WEAKNESSES = {
         resolved={"restricted": zones(OPEN_ZONE)},
         unreachable={"NXDOMAIN": zones({"lab.test": ""})},
     ),
-    "nmap on a site": Weakness("nmapcheck", "exposed-git", site(), SITE_OBSTACLES, SITE_FIXES, GONE),
+    "nmap beside the built-in check": Weakness(
+        "webcheck", "exposed-git", site(), SITE_OBSTACLES, SITE_FIXES, GONE, with_nmap=True
+    ),
+    "nmap on a site": Weakness(
+        "nmapcheck",
+        "exposed-git",
+        site(),
+        open={
+            "403 for nmap": site("if ($http_user_agent ~ Nmap) { return 403; }"),
+            "404 for nmap's dot files": dot_files("if ($http_user_agent ~ Nmap) { return 404; }"),
+        },
+        resolved={},
+        unreachable=GONE,
+    ),
     "nmap on a protocol": Weakness(
         "nmapcheck",
         "redis-no-auth",
@@ -344,9 +449,20 @@ WEAKNESSES = {
             "overloaded": full_redis,
             "proxy without a backend": proxy_without_backend,
             "another protocol": ssh,
+            "nmap's command refused": redis("--rename-command", "INFO", "ABOUT"),
         },
-        resolved={"password": redis("--requirepass", "new")},
+        resolved={},
         unreachable={"stopped": nothing},
+    ),
+    "nmap on TLS": Weakness(
+        "nmapcheck",
+        "ssl-dh-params",
+        weak_dh(""),
+        open={
+            "ban during the scripts": banning(weak_dh("")),
+            "default certificate": site(name="proxy.test", days=90),
+        },
+        resolved={"strong ciphers": weak_dh("ssl_ciphers ECDHE-RSA-AES128-GCM-SHA256;")},
     ),
 }
 VERDICTS = {"open": "not_checked", "resolved": "fixed", "unreachable": "unreachable"}
@@ -370,6 +486,8 @@ async def scan(weakness: Weakness, folder: Path, port: int, earlier: Results) ->
             return results
     if weakness.tool == "nmapcheck":
         return results | {"nmapcheck": await run_nmap(folder, target)}
+    if weakness.with_nmap:
+        results["nmapcheck"] = await run_nmap(folder, target)
     found = earlier.get(weakness.tool, [[]])[0]
     target["known_findings"] = [f"{each['check']} {each['url']}" for each in found if "url" in each]
     if "headers" in options:  # No link leads to this file.

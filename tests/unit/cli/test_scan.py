@@ -169,6 +169,7 @@ def scan_report(*gaps: tuple[str, str], warning: str | None = None, **fields: ob
         (scan_report(("failed", "merge")), 7),
         (scan_report(("cancelled", "cancelled")), 7),
         (scan_report(("completed", "partly_failed")), 7),
+        (scan_report(("skipped", "rate_unsupported")), 7),
         (scan_report(not_rechecked={"critical": 1}), 7),
         (scan_report(not_rechecked={"low": 1}), 0),
         (scan_report(("completed", "unreachable"), ("skipped", "out_of_scope")), 0),

@@ -51,6 +51,19 @@ _HARMLESS_SCRIPTS: Final = frozenset({
 })  # fmt: skip
 """The others trigger the flaw that they look for, or talk to a backdoor."""
 
+_WITNESS_SCRIPT: Final = f"""
+categories, dependencies = {{}}, {{"{'", "'.join(TLS_SCRIPTS)}"}}
+portrule = function() return true end
+action = function(host, port)
+  local socket = require("nmap").new_socket()
+  host.targetname = require("tls").servername(host)
+  if socket:connect(host, port, "ssl") then
+    return "for '" .. (socket:get_ssl_certificate().subject.commonName or "") .. "'"
+  end
+end
+"""
+"""Names the certificate once the TLS scripts have ended, to show that nmap was not blocked meanwhile."""
+
 
 def _select_scripts(job: ToolJob, options: ToolOptions) -> list[str]:
     scripts = list(SERVICE_SCRIPTS.get(job.service or "", ()))
@@ -71,21 +84,22 @@ def _skip_reason(job: ToolJob, options: ToolOptions) -> str | None:
     return None if _select_scripts(job, options) else "nmap's HTTP scripts ignore 'exclude_paths'."
 
 
-def run_scripts(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:
+def run_scripts(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
     """Return the nmap command for a job, and a parser for its output."""
     port, scripts = require_port(job), _select_scripts(job, options)
     authority = job.url_host if port == (443 if job.tls else 80) else f"{job.url_host}:{port}"
     arguments = (
         # The plus sign runs a script whatever the port number, which saves detecting the protocol again.
         *("--script", ",".join(f"+{script}" for script in scripts)),
+        *(("--script", f"{context.folder}/witness.nse") if job.tls else ()),
         # A normalized host has no quotes. Given only an address, nmap follows no redirect to another host.
         *("--script-args", f"smbport={port},http.host='{authority}',tls.servername='{job.host}'"),
         # On an unusual port, scripts use TLS only if nmap has detected it.
         *(("-sV", "--version-light") if job.tls and job.service in SERVICE_SCRIPTS and port != 443 else ()),
     )
-    return nmap.build_command(require_address(job), str(port), options, *arguments), _ScriptReader(
-        job, scripts, _list_withheld(job, options)
-    )
+    command = nmap.build_command(require_address(job), str(port), options, *arguments)
+    reader = _ScriptReader(job, scripts, _list_withheld(job, options))
+    return replace(command, files={"witness.nse": _WITNESS_SCRIPT.encode()}), reader
 
 
 class _ScriptReader(nmap.NmapXmlReader):
@@ -96,6 +110,7 @@ class _ScriptReader(nmap.NmapXmlReader):
         self._withheld = withheld
         self._failed: list[str] = []
         self._is_open = False
+        self._witness: dict[str, str] = {}
 
     def _on_element(self, element: Element, ancestors: Sequence[Element]) -> None:
         if element.tag == "port":
@@ -104,6 +119,8 @@ class _ScriptReader(nmap.NmapXmlReader):
             super()._on_element(element, ancestors)
         elif "Script execution failed" in element.get("output", ""):
             self._failed.append(element.get("id", ""))
+        elif element.get("id") == "witness":
+            self._witness["the certificate"] = element.get("output", "")[:255]
         else:
             self._records += read_findings(element, self._target)
 
@@ -121,8 +138,14 @@ class _ScriptReader(nmap.NmapXmlReader):
         coverage = {
             "host": self._target.host,
             "port": self._target.port,
-            "checks": [translate_id("nmap", script) for script in self._scripts],
-            "profile": ",".join(self._scripts),  # For scripts whose check IDs include a product.
+            # The witness vouches only for the TLS scripts.
+            "checks": [
+                translate_id("nmap", each)
+                for each in self._scripts
+                if each in TLS_SCRIPTS or not self._witness
+            ],
+            "profile": None if self._witness else ",".join(self._scripts),  # For check IDs with a product.
+            "witness": self._witness,
         }
         return replace(outcome, coverage=coverage)
 

@@ -209,7 +209,7 @@ async def test_unthrottled_tool_is_skipped_only_for_limited_targets(pool: Pool, 
 
     assert (refused, claimed_jobs) == ([], [None])
     jobs = await pool.fetch("SELECT status, reason FROM jobs ORDER BY created_at, id")
-    assert [tuple(row) for row in jobs] == [("skipped", rate_limits.RATE_UNSUPPORTED), ("in_progress", None)]
+    assert [tuple(row) for row in jobs] == [("skipped", "rate_unsupported"), ("in_progress", None)]
 
 
 async def test_passive_tools_and_unlimited_workspaces_get_no_shares(pool: Pool, workspace_id: UUID) -> None:

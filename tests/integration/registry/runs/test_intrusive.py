@@ -60,6 +60,7 @@ async def test_option_that_may_change_a_target_needs_the_flag_and_the_permission
         ("webcheck", web_check(body="x")),
         ("webcheck", web_check(headers={"X-Run": "1"})),
         ("webcheck", web_check(paths=["/status", "/jobs/1/retry"])),
+        ("webcheck", web_check(paths=["/users/5/act.js"])),
         ("webcrawl", {"unsafe_links": True}),
         ("webcrawl", {"start_urls": ["http://lab.test/?action=clearlog"]}),
         ("webcrawl", {"headers": {"X-HTTP-Method-Override": "DELETE"}}),
@@ -94,6 +95,16 @@ async def test_unknown_header_needs_the_permission_but_not_the_flag(
         ({"User-Agent": "Audit/1.0 (security@lab.test)", "Accept-Language": "de, en;q=0.5"}, 202),
     ):
         body = run | {"definition": definition("webcrawl", {"headers": headers})}
+
+        assert (await analyst.http.post("/v1/runs", json=body)).status_code == status
+        assert (await admin.http.post("/v1/runs", json=body)).status_code == 202
+
+
+async def test_unknown_start_url_needs_the_permission_but_not_the_flag(
+    admin: Caller, analyst: Caller, run: dict[str, Any]
+) -> None:
+    for path, status in (("jobs/1/retry", 403), ("run.php", 403), ("billing-v2/", 202), ("en/shop/", 202)):
+        body = run | {"definition": definition("webcrawl", {"start_urls": [f"http://lab.test/{path}"]})}
 
         assert (await analyst.http.post("/v1/runs", json=body)).status_code == status
         assert (await admin.http.post("/v1/runs", json=body)).status_code == 202

@@ -176,7 +176,7 @@ dnsmasq:
   needs: dnsmasq
   udp: [53]
   weak: [dns-open-resolver]
-  run: dnsmasq -d -C /dev/null --no-resolv «--address=/#/¦»
+  run: dnsmasq -d -C /dev/null --no-resolv «--address=/#/¦--auth-server=ns.test,$ADDRESS --auth-zone=lab.test»
 
 Docker:
   needs: dockerd

@@ -100,14 +100,14 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
     async with pool.acquire() as conn:
         target_id = await insert_target(conn, workspace_id, "domain", "lab.test")
 
-    async def scan(definition: Definition) -> dict[str, str]:
+    async def scan(definition: Definition) -> dict[str, bool]:
         async with pool.acquire() as conn, conn.transaction():
             started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         assert await full_deployment.wait_for_run(started.run_id, wait_s=300) == "completed"
         assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
-        rows = await pool.fetch("SELECT check_id, status FROM vulnerabilities WHERE tool_id = 'nuclei'")
-        return {row["check_id"]: row["status"] for row in rows}
+        rows = await pool.fetch("SELECT * FROM vulnerabilities WHERE tool_id = 'nuclei' AND status = 'open'")
+        return {row["check_id"]: "no longer matches" in str(row["status_reason"]) for row in rows}
 
     found = Reply(headers={"Server": "nginx/1.24.0"})
     replies: dict[str, Reply | bytes] = {}
@@ -126,12 +126,10 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
 
         replies |= {"/fixed": Reply(status=404), "/flaky": b""}
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
-        # Without the probes, nothing shows that nuclei saw the same site.
-        alone = await scan(definition.with_steps({"nuclei"}))
         after = [await scan(definition.with_steps({"ports", "http", "httpx", "nuclei"})) for _ in range(2)]
 
-    assert before == alone == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
-    assert after == [before, before | {"fixed": "resolved"}]
+    assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), False)
+    assert after == [before | {"fixed": True}] * 2
     (service,) = await pool.fetch(
         "SELECT host(address), product, version, cpe[1], status FROM asset_services"
     )

@@ -296,7 +296,8 @@ async def test_silent_host_passes_no_udp_check(monkeypatch: pytest.MonkeyPatch) 
 async def test_udp_checks_keep_to_the_scope() -> None:
     received: list[bytes] = []
     async with serve_udp(received, ignored=0) as options:
-        await scan(udpcheck.run_job, {}, ports="80", **options)
+        _, left_out = await scan(udpcheck.run_job, {}, ports="80", **options)
+        assert left_out.coverage == {}  # With a coverage, the host would count as unreachable.
         await scan(udpcheck.run_job, {}, deny=[f":{options['checks'][0]['ports'][0]}"], **options)
         with pytest.raises(EgressDenied):
             await scan(udpcheck.run_job, {}, deny=["127.0.0.1/32"], **options)

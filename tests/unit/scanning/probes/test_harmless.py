@@ -43,6 +43,7 @@ ACTIONS = (
     *("/jobs/1/loeschen", "/jobs/1/retry/", "/jobs/1/archive", "/jobs/1/backup/", "/jobs/1/retry.json"),
     *("/%E5%86%8D%E8%B5%B7%E5%8B%95", "/redemarrer.html", "/cgi-bin/luci.cgi", "/relay/1", "/users-sync"),
     *("/run.php/logo.png", "/app.js?cmd=wipe", "/about;drain", "/backup", "/vaciar/todo/1"),
+    *("/users/5/act.js", "/users/bob/follow.png", "/neustart.css", "/assets/5/retire.js"),
 )
 STATIC = {"Last-Modified": "Mon, 05 Jan 2026 10:00:00 GMT", "ETag": '"1"'}
 
@@ -91,6 +92,9 @@ def test_known_url_is_harmless(target: str) -> None:
         ),
         {"/": page("<a href=/about>"), "/about": Reply(status=302, headers={"Location": "/neustart"})},
         {"/": page("<a href=/neustart.html>")},
+        {"/": page("<a href=/users/5/neustart.js>", STATIC)},
+        {"/": page("<p>"), "/.env": Reply(status=307, headers={"Location": "/?do=neustart"})},
+        {"/": page("<p>"), "/backup/": page("<meta http-equiv=refresh content='0;url=/neustart'>")},
         {"/": page("<a href=/neustart/>", STATIC)},
         {"/robots.txt": Reply(b"Disallow: /neustart/")},
         {"/robots.txt": Reply(b"Sitemap: /neustart")},
@@ -125,6 +129,25 @@ async def test_url_is_requested_if_the_site_shows_it_to_be_harmless(
 
     assert target in server.targets
     assert crawl.reason != "withheld"
+
+
+@pytest.mark.parametrize("intrusive", [False, True])
+@pytest.mark.parametrize(
+    ("pages", "target"),
+    [
+        ({"/": page("<img src=/jobs/1/retry/icon.png>")}, "/jobs/1/retry/"),
+        ({"/": page("<script src=/neustart/main.js></script>")}, "/neustart/"),
+        ({"/.env": Reply(status=302, headers={"Location": "/neustart"})}, "/neustart"),
+    ],
+)
+async def test_check_either_requests_an_unknown_url_or_reports_it_as_withheld(
+    pages: dict[str, Reply], target: str, intrusive: bool
+) -> None:
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        site, checks = {"host": HOST, "port": server.port, "tls": False}, ["directory-listing", "exposed-env"]
+        _, result = await run_job(webcheck.run_job, site, only=checks, intrusive=intrusive)
+
+    assert (target in server.targets, result.reason) == ((True, None) if intrusive else (False, "withheld"))
 
 
 @pytest.mark.parametrize("intrusive", [False, True])

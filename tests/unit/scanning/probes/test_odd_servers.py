@@ -101,6 +101,13 @@ async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed:
     assert result.coverage.get("inconclusive") == (None if is_fixed else [f"{site.origin}/old/.env"])
 
 
+def catch_all(markup: str) -> str:
+    """Serve `markup` on every path except a script and three pages."""
+    return f"""location / {{ return 200 '{markup}'; }}
+        location = /app.js {{ types {{ }} default_type text/javascript; return 200 'start()'; }}
+        location ~ ^/(help|contact|cart)$ {{ return 200 '<title>$1</title>'; }}"""
+
+
 @pytest.mark.parametrize(
     ("config", "reason"),
     [
@@ -118,9 +125,13 @@ async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed:
         ("return 200 '<script>location=`https://sso.example.test/`</script>';", "blocked"),
         ("location / { return 401; } location = / { return 200 '<title>Shop</title>'; }", "login_required"),
         ("location / { return 404 '<input type=password>'; } location = / { return 200 '<p>'; }", None),
-        ("return 200 '<title>Shop</title><a href=/cart>Cart</a>';", None),
+        ("return 200 '<title>Shop</title><a href=/cart>Cart</a>';", "blocked"),
+        ("return 200 '<title>Shop</title><script src=/app.js></script>';", "blocked"),
+        (catch_all("<h1>Gesperrt</h1><script src=/app.js></script>"), "blocked"),
+        (catch_all("<a href=/help><a href=/contact>"), "blocked"),
+        (catch_all("<h1>Shop</h1><a href=/help><a href=/contact><a href=/cart>"), None),
         ("return 301 https://www.app.test$request_uri;", None),
-        ("return 200 '<title>Maintenance planner</title><script src=/app.js></script>';", None),
+        (catch_all("<title>Maintenance planner</title><script src=/app.js></script>"), None),
     ],
 )
 async def test_site_that_hides_every_path_is_reported(
