@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 from runlane.work import payloads
 from runlane.work.retry_backoff import BASE_DELAY
-from runlane_sdk.kinds import ClaimLane, KindSpec, Payload, WorkKind
+from runlane_sdk.kinds import DEFAULT_LEASE, ClaimLane, KindSpec, Payload, PayloadT_co, WorkKind
 
 AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
 
@@ -61,48 +61,55 @@ class ProcessLimits:
     idle_s: float = 60.0
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _BuiltInKind(WorkKind[PayloadT_co]):
+    lease: timedelta = DEFAULT_LEASE
+
+
 # Ingestion
-INGEST_SOURCE_STUB: Final = WorkKind(name="ingest_source_stub", payload=payloads.SourceStub)
-TRIAGE_SOURCE: Final = WorkKind(name="triage_source", payload=payloads.Source)
-INGEST_METADATA: Final = WorkKind(name="ingest_metadata", payload=payloads.Source)
-UPGRADE_INGEST_MODE: Final = WorkKind(name="upgrade_ingest_mode", payload=payloads.ModeUpgrade)
+INGEST_SOURCE_STUB: Final = _BuiltInKind(name="ingest_source_stub", payload=payloads.SourceStub)
+TRIAGE_SOURCE: Final = _BuiltInKind(name="triage_source", payload=payloads.Source)
+INGEST_METADATA: Final = _BuiltInKind(name="ingest_metadata", payload=payloads.Source)
+UPGRADE_INGEST_MODE: Final = _BuiltInKind(name="upgrade_ingest_mode", payload=payloads.ModeUpgrade)
 
 # Evidence
-RENDER_DOC: Final = WorkKind(name="render_doc", payload=payloads.Document, priority=10)
+RENDER_DOC: Final = _BuiltInKind(name="render_doc", payload=payloads.Document, priority=10)
 
 # Extraction. Validating and committing stay in the general queue: they already have a higher priority and
 # also serve metadata ingestion, so a burst of them would fill the reserved slots.
-PLAN_EXTRACTION: Final = WorkKind(
+PLAN_EXTRACTION: Final = _BuiltInKind(
     name="plan_extraction", payload=payloads.Revision, queue=ClaimLane.EXTRACTION
 )
-EXTRACT_ASSERTIONS: Final = WorkKind(
+EXTRACT_ASSERTIONS: Final = _BuiltInKind(
     name="extract_assertions", payload=payloads.PlannedNode, queue=ClaimLane.EXTRACTION
 )
-VALIDATE_ARTIFACTS: Final = WorkKind(name="validate_artifacts", payload=payloads.ArtifactBundle, priority=8)
-COMMIT_ARTIFACTS: Final = WorkKind(name="commit_artifacts", payload=payloads.ArtifactBundle, priority=8)
-VALIDATE_RESOLUTION_PATCHES: Final = WorkKind(
+VALIDATE_ARTIFACTS: Final = _BuiltInKind(
+    name="validate_artifacts", payload=payloads.ArtifactBundle, priority=8
+)
+COMMIT_ARTIFACTS: Final = _BuiltInKind(name="commit_artifacts", payload=payloads.ArtifactBundle, priority=8)
+VALIDATE_RESOLUTION_PATCHES: Final = _BuiltInKind(
     name="validate_resolution_patches", payload=payloads.ResolutionPatches
 )
-COMMIT_RESOLUTION_PATCHES: Final = WorkKind(
+COMMIT_RESOLUTION_PATCHES: Final = _BuiltInKind(
     name="commit_resolution_patches", payload=payloads.ResolutionPatches
 )
 
 # Truth maintenance
-TM_DETECT_CONFLICTS: Final = WorkKind(name="tm_detect_conflicts", payload=payloads.OutboxEvents)
-TM_RESOLVE_SLOT: Final = WorkKind(name="tm_resolve_slot", payload=payloads.ClaimSet, priority=8)
-TM_COMMIT: Final = WorkKind(name="tm_commit", payload=payloads.ResolvedSlot, priority=8)
-TM_RECOMPUTE: Final = WorkKind(name="tm_recompute", payload=payloads.StaleSlots)
+TM_DETECT_CONFLICTS: Final = _BuiltInKind(name="tm_detect_conflicts", payload=payloads.OutboxEvents)
+TM_RESOLVE_SLOT: Final = _BuiltInKind(name="tm_resolve_slot", payload=payloads.ClaimSet, priority=8)
+TM_COMMIT: Final = _BuiltInKind(name="tm_commit", payload=payloads.ResolvedSlot, priority=8)
+TM_RECOMPUTE: Final = _BuiltInKind(name="tm_recompute", payload=payloads.StaleSlots)
 
 # Maintenance
-FRESHNESS_SWEEP: Final = WorkKind(name="freshness_sweep", payload=payloads.WholeWorkspace, priority=1)
-EXECUTE_REPROCESS_JOB: Final = WorkKind(name="execute_reprocess_job", payload=payloads.ReprocessJob)
-RECONCILE_LIVING_WIKI: Final = WorkKind(
+FRESHNESS_SWEEP: Final = _BuiltInKind(name="freshness_sweep", payload=payloads.WholeWorkspace, priority=1)
+EXECUTE_REPROCESS_JOB: Final = _BuiltInKind(name="execute_reprocess_job", payload=payloads.ReprocessJob)
+RECONCILE_LIVING_WIKI: Final = _BuiltInKind(
     name="reconcile_living_wiki",
     payload=payloads.WikiGrant,
     lease=timedelta(minutes=15),
     timeout=timedelta(hours=4),
 )
-SYNC_FEED: Final = WorkKind(
+SYNC_FEED: Final = _BuiltInKind(
     name="sync_feed", payload=payloads.FeedSync, priority=1, timeout=timedelta(hours=4)
 )
 

@@ -23,7 +23,7 @@ from runlane.core.crypto import EncryptedValue, Keyring
 from runlane.core.errors import Conflict, Forbidden, Invalid
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
-from runlane.db.tables import second_factors, workspaces
+from runlane.db.tables import api_keys, second_factors, workspaces
 from runlane.workspaces.api_keys import lock_caller
 from runlane.workspaces.attempts import SUCCEEDED, begin_attempt, fail_attempt
 from runlane.workspaces.issuers import MEMBER_QUOTA
@@ -131,12 +131,14 @@ async def reset(conn: Connection, member: MemberRow, caller: Session | None, aud
     `caller` is None for the operator. It is never an API key, which is only one factor.
 
     Raises:
-        Forbidden: `second_factor.missing` if the caller has none; `second_factor.own`; `scope.not_grantable`.
+        Forbidden: `second_factor.missing` if the caller has none; `second_factor.key_issued`;
+            `second_factor.own`; `scope.not_grantable`.
         Conflict: `second_factor.not_set`.
     """
     await (lock_caller(conn, caller.principal) if caller else MEMBER_QUOTA.lock(conn, member.workspace_id))
     if caller:
         _require_second_factor(caller)
+        await _require_no_key_issuer(conn, caller)
         caller.principal.require_grantable((await get_member(conn, member.workspace_id, member.id)).scopes)
         if caller.member_id == member.id:
             raise Forbidden("Change your own second factor on your account page.", code="second_factor.own")
@@ -155,11 +157,13 @@ async def set_required(
 ) -> None:
     """Set whether a workspace's members need a second factor. It also applies to open sessions.
 
-    `caller` is as for `reset`. Raises `second_factor.missing` if they have none themselves.
+    `caller` is as for `reset`. Raises `second_factor.missing`, or `.key_issued` when lifting the policy.
     """
     if caller:
         _require_second_factor(caller)
         await lock_caller(conn, caller.principal)
+        if not is_required:
+            await _require_no_key_issuer(conn, caller)
     changed = update(workspaces).filter_by(id=workspace_id, requires_second_factor=not is_required)
     if await query.execute(conn, changed.values(requires_second_factor=is_required)):
         subject, value = names.workspace_subject(workspace_id), "required" if is_required else "optional"
@@ -178,6 +182,17 @@ def _require_second_factor(session: Session) -> None:
     if not session.has_second_factor:
         detail = "You need a second factor for this. Add one on your account page."
         raise Forbidden(detail, code="second_factor.missing")
+
+
+async def _require_no_key_issuer(conn: Connection, session: Session) -> None:
+    """Refuse a session that comes from an API key, whose holder could have added its second factor."""
+    is_issuer = (api_keys.c.workspace_id == session.workspace_id) & api_keys.c.id.in_(session.issuers)
+    if await query.exists(conn, api_keys, is_issuer):
+        detail = (
+            "Your sign-in comes from a link that an API key issued, which is only one factor. "
+            "Ask the operator for a link from `runlane sign-in`, and set your password with it."
+        )
+        raise Forbidden(detail, code="second_factor.key_issued")
 
 
 async def _delete_own(conn: Connection, session: Session, action: AuditAction) -> None:

@@ -112,7 +112,7 @@ class WorkKind(Generic[PayloadT_co]):
     """The named queue in which items wait."""
     priority: int = DEFAULT_PRIORITY
     """Higher priorities are claimed first within a workspace."""
-    lease: timedelta = DEFAULT_LEASE
+    lease: timedelta = TASK_LEASE
     """How long an unresponsive worker keeps an item. A live worker renews the lease."""
     timeout: timedelta | None = None
     """Time limit of one attempt. None uses the operator's setting."""

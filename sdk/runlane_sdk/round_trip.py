@@ -101,6 +101,8 @@ def _members(value: Any) -> Mapping[Any, object] | None:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime) and isinstance(after, datetime):
         return before.isoformat() == after.isoformat()  # `==` is False in an hour that a time zone repeats.
+    if isinstance(before, float) and isinstance(after, int) and "e" in repr(before):
+        return False  # See `_parse_float`.
     if isinstance(before, Iterator):  # Encoding has consumed it.
         return True
     if (

@@ -30,7 +30,7 @@ from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.identity import get_import_path, identify
-from runlane_sdk.kinds import TASK_LEASE, OpenPayload, Payload, WorkKind
+from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
 
 P = ParamSpec("P")
@@ -84,7 +84,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         self._result = Codec[Any](hints.get("return", Any))
         self._client: Client | None = None
         self._options: EnqueueOptions = {}
-        settings: dict[str, Any] = {"lease": TASK_LEASE, "function": identify(function), **options}
+        settings: dict[str, Any] = {"function": identify(function), **options}
         if "name" not in options:
             settings["name"] = _default_name(function)
         settings["on"] = _as_tuple(options.get("on", ()))

@@ -42,6 +42,7 @@ from runlane.scanning.tools.checks.model import Check, HttpRule, search
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
+from runlane.scanning.tools.redaction import redact_urls
 from runlane.scanning.tools.urls import MASK, Url, parse_url
 
 DEFAULT_DIRECTORIES: Final = 50
@@ -87,7 +88,7 @@ class _Checker:
         self._page_findings: set[tuple[Check, str]] = set()
         self._crawled = set(client.start_urls)
         self._deferred: list[str] = []
-        """Earlier findings in pages that may be actions. They are rechecked only if the crawl gets there."""
+        """Earlier findings at URLs that are masked or may be actions, which only the crawl can lead to."""
         self._directories: dict[str, bool] = {}
         """The crawl's directories, and whether each may be requested itself, rather than only its files."""
         self._pages: set[str] = set()
@@ -141,7 +142,7 @@ class _Checker:
             "url": self._root.origin,
             "checks": sorted(self._covered),
             "verified": sorted(self._verified),
-            "witness": witness,
+            "witness": {redact_urls(name): text for name, text in witness.items()},
         }
         if unsettled:
             coverage["inconclusive"] = sorted(unsettled)
@@ -209,8 +210,12 @@ class _Checker:
             if checks[check_id] in self._page_rules and (current := await self._find_unmasked(location)):
                 location = current
                 self._crawled.add(current)
+            elif f"/{MASK}" in url.path:
+                tried = (each for check, each in self._results if check.id == check_id)
+                location = next((each for each in tried if redact_urls(each.path) == url.path), location)
             is_allowed = location in self._crawled or is_file(location) or self._client.may_follow(location)
-            if checks[check_id] in self._page_rules and not is_allowed:
+            # Without the token in its path, a URL is missing whether or not the finding is.
+            if f"/{MASK}" in location.path or (checks[check_id] in self._page_rules and not is_allowed):
                 self._deferred.append(f"{check_id} {text}")
                 unsettled.add(text)
                 continue
@@ -334,7 +339,7 @@ class _Checker:
         found = {f"{check.id} {url}" for (check, url), matched in self._results.items() if matched}
         rules, has_front = {check.id: rule for check, rule in self._rules.items()}, dict[str, bool]()
         for check_id, _, text in (each.partition(" ") for each in found | {*self._job.target.known_findings}):
-            if check_id in rules and (url := self._root.join(text)):
+            if check_id in rules and (url := self._root.join(text)) and MASK not in url.path:
                 # A fix may remove the page that has the finding, or a directory in the check's own path.
                 own = [path.partition("?")[0] for path in rules[check_id].paths]
                 above = min((url.path.removesuffix(path) for path in own), key=len, default=url.path) + "/"

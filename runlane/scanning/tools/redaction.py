@@ -16,6 +16,7 @@ from runlane.scanning.tools.urls import MASK
 
 _MIN_RANDOM_IN_PARAMETER: Final = 10
 _MIN_RANDOM_IN_HEADER: Final = 16
+_MIN_RANDOM_IN_PATH: Final = 16
 """Numbers of random characters from which a value is masked whatever its name."""
 _MAX_NESTING: Final = 3
 
@@ -36,6 +37,9 @@ _BARE_QUERY: Final = re.compile(r"(?<=\?)[\w.~-]++(?![=%\[])", re.ASCII)
 _USER_INFO: Final = re.compile(r"""(?<=//)[^\s/?#"<>]{1,1024}@""")
 _PATH_SESSION: Final = re.compile(r"(?<=/\()(?>[ASF]\([\w-]++\))++(?=\)/)")
 """ASP.NET's session without cookies."""
+_PATH: Final = re.compile(r"""((?:https?:)?//[^\s/?#"'<>]*+|(?<![\w/+=.:-]))(/[^\s?#;"'<>]*+)""")
+_ASSET: Final = re.compile(r"(?i)\.(?:m?js|css|map|ico|png|jpe?g|gif|svg|webp|avif|woff2?)$")
+"""Files that are usually named after their hash."""
 _CREDENTIAL_NAME: Final = re.compile(
     r"(?i)(?:^|[^a-z])(?:sig|signature|hmac|sid|code|ticket|nonce|state|csrf|xsrf|saml\w*)$|sess(?:ion)?[_-]?id"
 )
@@ -84,7 +88,7 @@ def redact_value(value: object, field: str = "") -> object:
 
 
 def redact_urls(text: str, depth: int = 0) -> str:
-    """Mask the user information and the credential parameters of all URLs in a text, also relative ones."""
+    """Mask the user information and the tokens of all URLs in a text, also relative ones."""
 
     def mask(parameter: re.Match[str]) -> str:
         name, value = unquote(parameter["name"]), parameter["value"]
@@ -101,7 +105,16 @@ def redact_urls(text: str, depth: int = 0) -> str:
         return MASK if _is_credential("", query[0], _MIN_RANDOM_IN_PARAMETER) else query[0]
 
     text = _BARE_QUERY.sub(mask_bare, text)
+    text = _PATH.sub(lambda url: url[1] + "/".join(map(_mask_segment, url[2].split("/"))), text)
     return _PARAMETER.sub(mask, _USER_INFO.sub(f"{MASK}@", _PATH_SESSION.sub(MASK, text)))
+
+
+def _mask_segment(segment: str) -> str:
+    is_word = len(segment) < _MIN_RANDOM_IN_PATH or not re.search(r"[0-9]|(?:[A-Z][a-z]?){4}", segment)
+    is_token = not (is_word or _ASSET.search(segment)) and _is_credential(
+        "", unquote(segment), _MIN_RANDOM_IN_PATH
+    )
+    return MASK if is_token else segment
 
 
 def _is_credential(name: str, value: str, min_random_chars: int) -> bool:

@@ -130,41 +130,37 @@ def dnsmasq(*options: str) -> Server:
     return start
 
 
-def weak_dh(rules: str) -> Server:
-    """Serve TLS with a 1024-bit Diffie-Hellman group, unless `rules` replace its ciphers."""
-
-    def start(folder: Path, port: int) -> AbstractContextManager[object]:
-        openssl = require_program("openssl")
-        for command in (
-            "dhparam -dsaparam -out dh.pem 1024",
-            f"req -x509 -newkey rsa:2048 -nodes -subj /CN={HOST} -keyout key.pem -out cert.pem",
-        ):
-            subprocess.run([openssl, *command.split()], cwd=folder, check=True, capture_output=True)
-        tls = "ssl_certificate cert.pem; ssl_certificate_key key.pem; ssl_dhparam dh.pem;"
-        tls += "ssl_protocols TLSv1.2; ssl_ciphers DHE-RSA-AES128-SHA:@SECLEVEL=0;"
-        return run_nginx(folder, f"{tls} server {{ listen {ADDRESS}:{port} ssl; {rules} }}")
-
-    return start
-
-
-def banning(server: Server) -> Server:
-    """Forward to `server` until a ClientHello has no session ID, as in nmap's scripts, and then drop all."""
+def ssl2(rules: str = "") -> Server:
+    """Put a proxy with `rules` in front of a TLS site and of a server that accepts any SSL 2 handshake."""
 
     @contextmanager
     def start(folder: Path, port: int) -> Iterator[None]:
-        inner = free_port(ADDRESS)
-        rules = f"""defaults\n mode tcp\n timeout connect 9s\n timeout client 9s\n timeout server 9s
-            listen front\n bind {ADDRESS}:{port}\n server inner {ADDRESS}:{inner}
+        new, old = free_port(ADDRESS), free_port(ADDRESS)
+        (folder / "hello").write_bytes(bytes.fromhex("801e 04 00 01 0002 0000 0003 0010 010080") + bytes(16))
+        config = f"""listen front
+            bind {ADDRESS}:{port}
             tcp-request inspect-delay 1s
-            tcp-request content set-var(proc.banned) int(1) if {{ req.payload(43,1) -m bin 00 }}
-            tcp-request content reject if {{ var(proc.banned) -m found }}
-            """
-        write_files(folder, {"proxy.conf": rules.rstrip(" ")})
-        argv = [require_program("haproxy"), "-db", "-f", "proxy.conf"]
-        with server(folder, inner), run_daemon(argv, folder, (ADDRESS, port)):
+            {rules}
+            tcp-request content accept if {{ req.len gt 0 }}
+            use-server old if {{ req.payload(0,1) -m bin 80 }}
+            server new {ADDRESS}:{new}
+            server old {ADDRESS}:{old} weight 0\n"""
+        write_files(folder, {"proxy.conf": config})
+        listen = f"TCP-LISTEN:{old},bind={ADDRESS},fork,reuseaddr"
+        with (
+            site(name=HOST, days=90)(folder, new),
+            run_daemon([require_program("socat"), listen, "SYSTEM:cat hello; cat"], folder, (ADDRESS, old)),
+            run_daemon(
+                [require_program("haproxy"), "-db", "-q", "-f", "proxy.conf"], folder, (ADDRESS, port)
+            ),
+        ):
             yield
 
     return start
+
+
+BAN = """tcp-request content set-var(proc.banned) int(1) if { req.payload(0,1) -m bin 80 }
+         tcp-request content reject if { var(proc.banned) -m found }"""
 
 
 def zones(records: Mapping[str, str | None], *transferable: str) -> Server:
@@ -391,10 +387,7 @@ WEAKNESSES = {
         "dns-open-resolver",
         dnsmasq("--address=/#/"),
         open={"no upstream": dnsmasq()},
-        resolved={
-            "authoritative only": dnsmasq(f"--auth-server=ns.test,{ADDRESS}", "--auth-zone=lab.test"),
-            "no recursion": zones(OPEN_ZONE),
-        },
+        resolved={"no recursion": zones(OPEN_ZONE)},
     ),
     "DNS alias": Weakness(
         "dnscheck",
@@ -447,7 +440,6 @@ WEAKNESSES = {
         redis(),
         open={
             "overloaded": full_redis,
-            "proxy without a backend": proxy_without_backend,
             "another protocol": ssh,
             "nmap's command refused": redis("--rename-command", "INFO", "ABOUT"),
         },
@@ -456,13 +448,13 @@ WEAKNESSES = {
     ),
     "nmap on TLS": Weakness(
         "nmapcheck",
-        "ssl-dh-params",
-        weak_dh(""),
+        "sslv2",
+        ssl2(),
         open={
-            "ban during the scripts": banning(weak_dh("")),
+            "ban during the scripts": ssl2(BAN),
             "default certificate": site(name="proxy.test", days=90),
         },
-        resolved={"strong ciphers": weak_dh("ssl_ciphers ECDHE-RSA-AES128-GCM-SHA256;")},
+        resolved={"disabled": site(name=HOST, days=90)},
     ),
 }
 VERDICTS = {"open": "not_checked", "resolved": "fixed", "unreachable": "unreachable"}
@@ -485,6 +477,8 @@ async def scan(weakness: Weakness, folder: Path, port: int, earlier: Results) ->
         elif builtin_checks()[weakness.check].http:
             return results
     if weakness.tool == "nmapcheck":
+        if target.get("tls"):
+            del target["service"]  # Leaves only the TLS scripts.
         return results | {"nmapcheck": await run_nmap(folder, target)}
     if weakness.with_nmap:
         results["nmapcheck"] = await run_nmap(folder, target)

@@ -79,6 +79,8 @@ CHANGED = [
         (Any, value)
         for value in ({1: "a"}, {1}, b"a", Decimal("1.5"), User(), Color.RED, 2.0**60, float("inf"))
     ),
+    (Any, 1e17),
+    (dict[str, Any], {"a": [-1e16]}),
 ]
 UNCHANGED = [
     (User, User(userId=7)),
@@ -89,6 +91,7 @@ UNCHANGED = [
     (HttpUrl, HttpUrl("http://a.test")),
     (float, 1),
     (float, 1e300),
+    (float, 1e17),
     (Any, {"b": [1.5, None, True], "a": "**********"}),
 ]
 

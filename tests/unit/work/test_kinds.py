@@ -67,6 +67,10 @@ def test_built_in_payloads_forbid_unknown_fields() -> None:
     assert {name for name, schema in schemas.items() if schema["additionalProperties"] is not False} == set()
 
 
+def test_own_kind_has_the_short_lease_of_a_task() -> None:
+    assert WorkKind(name="own", payload=RENDER_DOC.payload).lease == timedelta(seconds=30)
+
+
 def test_wiki_kind_overrides_the_default_timeout_and_lease() -> None:
     defaults = AttemptLimits(max_attempts=7, timeout=timedelta(minutes=5))
 

@@ -244,6 +244,21 @@ async def test_administrator_with_a_factor_resets_that_of_another_member(
     assert {member["name"]: member["has_second_factor"] for member in listed} == {MEMBER: True, BO: False}
 
 
+async def test_administrator_whom_a_key_invited_weakens_no_second_factor(
+    api: ApiHarness, caller: Caller
+) -> None:
+    invited = await caller.http.post("/v1/members", json={"email": BO, "group": "admins"})
+    async with signed_in(api, caller.workspace_id, "admins") as ana, anonymous(api) as bo:
+        await add_second_factor(api, ana)
+        await bo.submit(f"/sign-in?{invited.json()['url'].partition('?')[2]}", new_password(PASSWORD))
+        his = await add_second_factor(api, bo)
+
+        for path in (f"{await path_of(api, MEMBER)}/reset-second-factor", "/members/second-factor"):
+            refused = await bo.submit(path, {"is_required": "false", **await his.credentials()})
+            assert "an API key issued" in text_of(refused)
+    assert not await audited(api, "member.second_factor_reset")
+
+
 async def test_operator_lets_the_last_administrator_back_in(
     api: ApiHarness, app: Authenticator, operator: Terminal
 ) -> None:

@@ -40,6 +40,18 @@ async def is_reported(check: str, respond: Callable[[Request], Reply]) -> bool:
         (*CONFIG, '{"secret": "https://app:kT9vq2Lm@vault.corp.test/"}', True),
         (*CONFIG, '{"secret": "/kT9vq2LmZ+0a"}', True),
         (*CONFIG, "POSTGRES_PASSWORD: postgres\n", True),
+        *(
+            (*CONFIG, f'{{"password":"{label}"}}', False)
+            for label in ("Mot-de-passe", "Wachtwoord", "Пароль", "パスワード", r"L\u00f6senord")
+        ),
+        *((*CONFIG, f'{{"password":"{value}"}}', True) for value in ("Sunshine", "Grüße2024")),
+        (*DATABASE, "postgres://app:correcthorse@db.corp.test/a", True),
+        (*DATABASE, "mongodb+srv://app:Tr*ub~dor@db.corp.test/a", True),
+        (
+            *DATABASE,
+            "mysql://a:password@db/a mysql://a:DB_PASS@db/a mysql://a:$PW@db mysql://%s:%s@db",
+            False,
+        ),
         (*DATABASE, "<code>postgresql://app:password123@localhost/app</code>", False),
         (*DATABASE, "mysql://app:kT9vq2Lm@db.example.com/a redis://:kT9vq2Lm@127.0.0.1:6379", False),
         (*DATABASE, "mongodb://app:secret1@cluster0.corp.test amqp://a:kT9vq2Lm@host:5672", False),

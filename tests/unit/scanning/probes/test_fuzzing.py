@@ -247,9 +247,9 @@ async def read_http(head: bytes, body: bytes) -> None:
         "names": webcrawl.find_names([response], "app.test", Omissions()),
     }
     assert_storable(Category.HTTP_PROBE, {"url": str(url), "status": response.status, **record})
-    page = web_witness.Page(response, web_witness._describe(response, url))
+    page = web_witness.Page(response, web_witness.describe_page(response, url))
     witness = web_witness.Witness(page, page)
-    orjson.dumps([str(witness), witness.find_obstacle("app.test")])
+    orjson.dumps([str(witness), witness.find_obstacle("app.test", has_content=False)])
     rules = (check.http for check in builtin_checks().values() if check.http and check.http.scope != "root")
     orjson.dumps([response.inconclusive, *(find_match(rule, response) for rule in rules)])
 

@@ -26,6 +26,7 @@ LEAK = Reply(b"glpat-" + b"kT9vq2Lm" * 3)
     [
         "http://a.test/app.js?v=2&api_key={}&lang=en",
         "/download?{}",
+        "https://a.test/reset/{}?lang=en and '/hooks/T01/{}/send'",
         "/cb?x={}#access_token={}",
         "http://a.test/a.js;jsessionid={}?v=1",
         "https://{}@a.test/ and //{}@b.test",
@@ -51,6 +52,10 @@ def test_token_is_masked_and_the_rest_is_kept(template: str) -> None:
         ("ftp://ana:p@ss@a.test/", "ftp://***@a.test/"),
         ("/(S(lit3py55t21z5v55vlm25s55))/a.aspx", "/(***)/a.aspx"),
         ("/a?file=../../etc/passwd&page=2&q=red+shoes&ver=6.4.2", None),
+        ("/invite/0192d3a0-0000-7000-8000-00000000000f/accept", "/invite/***/accept"),
+        (f"//a.test/bot12:{TOKEN}/feeds/{'3f2a9c1b' * 4}.ics", "//a.test/***/feeds/***"),
+        ("/2025/10-tips-for-http2-and-ipv6/Datenschutzerklaerung/%E5%86%8D%E8%B5%B7%E5%8B%95", None),
+        (f"script-src 'sha256-ab/{TOKEN}='", None),
         ("/static/main.3f2a9c1b7d4e8f60a1b2.js", None),
     ],
 )
@@ -180,3 +185,14 @@ async def test_default_scan_rechecks_a_script_whose_version_is_masked() -> None:
         _, done = await run_job(webcheck.run_job, target, only=["token-in-page"])
 
     assert "inconclusive" not in done.coverage
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+async def test_finding_below_a_masked_directory_is_rechecked_only_with_its_token(is_linked: bool) -> None:
+    front = page("<title>Shop</title>" + is_linked * f"<img src=/{TOKEN}/logo.png>")
+    async with serve_http(lambda request: front if request.target == "/" else Reply(status=404)) as server:
+        known = [f"exposed-env http://127.0.0.1:{server.port}/***/.env"]
+        target = {"host": "127.0.0.1", "port": server.port, "tls": False, "known_findings": known}
+        _, done = await run_job(webcheck.run_job, target, only=["exposed-env"])
+
+    assert ("inconclusive" not in done.coverage) is is_linked

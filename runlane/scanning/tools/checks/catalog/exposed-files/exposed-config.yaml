@@ -25,5 +25,5 @@ http:
   format: file
   match:
     - '(?im)[\w-]{0,30}(?P<evidence>password|passwd|secret|secret_?key|private_key)(["'']?[ \t]*[=:][ \t]*["''][^\s"''$<{*][^\s"'']{2,}["'']|[ \t]*[=:][ \t]*\w[^\s"''(\[]{5,}(\r?$|[;"]))'
-  # The names of links and switches, and values that are locations, references, labels or placeholders.
-  ignore: '(?i)^(forgot|reset|change|lost|show|hide|confirm|require|remember|allow|enable)[a-z]{0,3}[_-]?(pass|secret)|^[^=:]*[=:][ \t]*["'']?(https?://[^@]*$|[#.~]*(?-i:/[a-z0-9/._?=-]*)\W*$|(?-i:Passwor[dt]|Contrase\S+|[A-Z]+_[A-Z_]+|([a-z]+\.){2,}\w+)\W*$|%\w+%|@\w+@|ENC[(\[]|(process\.)?env[.:]|your|example|placeholder|xxx|(true|false|null|none|undefined|required|optional|enabled|disabled|string|redacted|todo|(change|replace)[_-]?me)\W*$)'
+  # The names of links and switches, and values that are locations, references, labels in any language or placeholders.
+  ignore: '(?i)^(forgot|reset|change|lost|show|hide|confirm|require|remember|allow|enable)[a-z]{0,3}[_-]?(pass|secret)|^[^=:]*[=:][ \t]*["'']?(https?://[^@]*$|[#.~]*(?-i:/[a-z0-9/._?=-]*)\W*$|(?-i:Passwor[dt]|Contrasenya|Mot[_-][Dd]e[_-][Pp]asse|Palavra-[Pp]asse|Kata[_-]?[Ss]andi|Adgangskode|Geheimnis|[GH]eslo|Kennwort|Lozinka|Parol[ae]|Parool|Passord|Salasana|Se[cg]re[td]o|Senha|Wachtwoord|[A-Za-z-]*(([\x80-\xff]|\\u[0-9a-fA-F]{4})[A-Za-z-]*)+|[A-Z]+_[A-Z_]+|([a-z]+\.){2,}\w+)\W*$|%\w+%|@\w+@|ENC[(\[]|(process\.)?env[.:]|your|example|placeholder|xxx|(true|false|null|none|undefined|required|optional|enabled|disabled|string|redacted|todo|(change|replace)[_-]?me)\W*$)'
