@@ -191,7 +191,9 @@ def test_every_job_completes(full: Scan, tool: str) -> None:
     cut_off = {each for each in outcomes if re.search(r"/calendar\S+: Pages more than 3 links", str(each[1]))}
     withheld = {each for each in outcomes if str(each[1]).startswith("The protocol is unknown")}
     locked = {each for each in outcomes if "admin.lab.test:18080/ asks for a login" in str(each[1])}
-    assert outcomes - cut_off - withheld - locked == {("completed", None, True)}
+    uniform = {each for each in outcomes if "static.lab.test:18085/ answers every path" in str(each[1])}
+    assert outcomes - cut_off - withheld - locked - uniform == {("completed", None, True)}
+    assert len(uniform) == (tool == "webcheck")  # The lab's decoy looks like a block page.
     assert len(withheld) == (tool == "netcheck")  # One of the lab's services is silent.
     assert len(cut_off) == (tool in ("webcrawl", "webcheck"))  # The lab's calendar has no end.
 

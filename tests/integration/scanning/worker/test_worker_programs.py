@@ -93,7 +93,7 @@ async def test_external_program_results_reach_inventory(
 
 
 @pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
-async def test_definition_with_all_programs_finds_and_resolves_findings(
+async def test_definition_with_all_programs_finds_and_rechecks_findings(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
     pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
