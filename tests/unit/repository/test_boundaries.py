@@ -52,8 +52,8 @@ def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
             match node:
                 case ast.Constant(value=str(text)) if id(node) not in docstrings:
                     texts += [text] if re.search("[A-Z]{3}|[$:]\\w", text) else []
-                case ast.Name(id=name, ctx=ast.Store()) if isinstance(text := names.get(name), str):
-                    texts.append(text)
+                case ast.Name(id=name, ctx=ast.Store()) if isinstance(value := names.get(name), str):
+                    texts.append(value)
                 case ast.Call(func=ast.Name(id=name), args=[target, *_]) if name in WRITERS:
                     # A table in a variable may be any that the function mentions.
                     written |= set(find_tables(target)) or set(find_tables(statement))
