@@ -8,12 +8,12 @@ import asyncio
 import secrets
 import socket
 import ssl
-import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from runlane.scanning.probes.binary import be16, pack
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_session
 
@@ -132,11 +132,16 @@ async def _receive(sock: socket.socket, received_bytes: int) -> bytes:
 
 
 def _build_hello(host: str, version: int, suites: Sequence[int]) -> bytes:
-    extensions = {10: _vector(struct.pack(">4H", 29, 23, 24, 25)), 11: b"\x01\x00"}  # curves, point formats
+    curves = pack(x25519=be16(29), p256=be16(23), p384=be16(24), p521=be16(25))
+    signatures = pack(
+        pss_sha256=be16(0x804), rsa_sha256=be16(0x401), ecdsa_sha256=be16(0x403), ecdsa_sha384=be16(0x503),
+        rsa_sha1=be16(0x201),
+    )  # fmt: skip
+    extensions = {10: _vector(curves), 11: b"\x01\x00"}  # supported groups, point formats
     if parse_address(host) is None:
         extensions[0] = _vector(b"\x00" + _vector(host.encode()))  # server name
     if version not in OBSOLETE_VERSIONS:
-        extensions[13] = _vector(struct.pack(">5H", 0x804, 0x401, 0x403, 0x503, 0x201))  # signatures
+        extensions[13] = _vector(signatures)
     hello = (
         version.to_bytes(2)
         + secrets.token_bytes(32)

@@ -9,7 +9,6 @@ scan continues. None of the messages carries a password or a command that change
 import asyncio
 import re
 import socket
-import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from runlane.scanning.probes.banners import decode_banner, describe_software, identify, read_banner
+from runlane.scanning.probes.binary import be16, be32, dcerpc_message, le16, le32, pack, u8
 from runlane.scanning.probes.handshakes import Handshake, TlsClient
 from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, may_send_to
@@ -50,27 +50,52 @@ def _framed(body: bytes, length_bytes: int) -> bytes:
 
 
 def _rpc_null_call(program: int, version: int) -> bytes:
-    return struct.pack(">I4s5I16x", 0x80000028, b"scan", 0, 2, program, version, 0)
+    return pack(
+        last_fragment_length=be32(0x80000000 | 40), id=b"scan", call=be32(0), rpc_version=be32(2),
+        program=be32(program), version=be32(version), procedure=be32(0), credentials=bytes(16),
+    )  # fmt: skip
 
 
-_MONGODB_BUILD_INFO: Final = (
-    struct.pack("<5IxI", 56, 0x6E616373, 0, 2013, 0, 35) + b"\x10buildInfo\0\1\0\0\0\2$db\0\6\0\0\0admin\0\0"
+_MONGODB_BUILD_INFO: Final = pack(
+    length=le32(56), id=b"scan", response_to=le32(0), op_msg=le32(2013), flags=le32(0), section_kind=u8(0),
+    document_length=le32(35), document=b"\x10buildInfo\0\1\0\0\0\2$db\0\6\0\0\0admin\0\0",
+)  # fmt: skip
+_MONGODB_IS_MASTER: Final = pack(
+    length=le32(58), id=b"scan", response_to=le32(0), op_query=le32(2004), flags=le32(0),
+    collection=b"admin.$cmd\0", skip=le32(0), limit=le32(1), document_length=le32(19),
+    document=b"\x10isMaster\0\1\0\0\0\0",
+)  # fmt: skip
+_SMB_NEGOTIATE: Final = pack(
+    protocol=b"\xffSMB", negotiate=u8(0x72), status=le32(0), flags=u8(0x18), flags2=le16(0xC801),
+    signature_and_ids=bytes(20), word_count=u8(0), byte_count=le16(34),
+    dialects=b"\2NT LM 0.12\0\2SMB 2.002\0\2SMB 2.???\0",
+)  # fmt: skip
+_DNS_VERSION: Final = pack(
+    id=b"id", flags=be16(0), question_count=be16(1), record_counts=bytes(6), name=b"\7version\4bind\0",
+    type_txt=be16(16), class_chaos=be16(3),
+)  # fmt: skip
+_TDS_PRELOGIN: Final = pack(
+    prelogin=u8(0x12), is_last=u8(1), length=be16(26), ids=bytes(4),
+    version_option=u8(0), version_offset=be16(11), version_length=be16(6),
+    encryption_option=u8(1), encryption_offset=be16(17), encryption_length=be16(1),
+    end_of_options=u8(0xFF), version=bytes(6), encryption=u8(0),
+)  # fmt: skip
+_TNS_PING: Final = pack(
+    length=be16(87), checksum=be16(0), connect=u8(1), flags_and_checksum=bytes(3), version=be16(314),
+    min_version=be16(300), options=be16(0), session_unit=be16(2_048), transport_unit=be16(32_767),
+    characteristics=be16(0x7F08), turnaround=be16(0), byte_order_mark=be16(1), data_length=be16(29),
+    data_offset=be16(58), unused=bytes(30), data=b"(CONNECT_DATA=(COMMAND=ping))",
+)  # fmt: skip
+_RDP_CONNECT: Final = pack(
+    tpkt_version=u8(3), reserved=u8(0), length=be16(19), x224_length=u8(14), connect=u8(0xE0),
+    references_and_class=bytes(5), negotiate=u8(1), flags=u8(0), request_length=le16(8), tls_or_nla=le32(3),
+)  # fmt: skip
+_DCERPC_BIND: Final = dcerpc_message(
+    kind=11, body=pack(max_send=le16(4_280), max_receive=le16(4_280), group=le32(0), context_count=le32(0))
 )
-_MONGODB_IS_MASTER: Final = (
-    struct.pack("<5I11s3I", 58, 0x6E616373, 0, 2004, 0, b"admin.$cmd", 0, 1, 19) + b"\x10isMaster\0\1\0\0\0\0"
-)
-_SMB_NEGOTIATE: Final = (
-    struct.pack("<4sB4xBH21xH", b"\xffSMB", 0x72, 0x18, 0xC801, 34)
-    + b"\2NT LM 0.12\0\2SMB 2.002\0\2SMB 2.???\0"
-)
-_DNS_VERSION: Final = struct.pack(">2s2H6x", b"id", 0, 1) + b"\7version\4bind\0\0\x10\0\3"
-_TDS_PRELOGIN: Final = struct.pack(">2BH4xB2HB2HB7x", 0x12, 1, 26, 0, 11, 6, 1, 17, 1, 0xFF)
-_TNS_PING: Final = (
-    struct.pack(">H2xB3x10H30x", 87, 1, 314, 300, 0, 2_048, 32_767, 0x7F08, 0, 1, 29, 58)
-    + b"(CONNECT_DATA=(COMMAND=ping))"
-)
-_RDP_CONNECT: Final = struct.pack(">BxH2B5x", 3, 19, 14, 0xE0) + struct.pack("<BxHI", 1, 8, 3)
-_DCERPC_BIND: Final = struct.pack("<4BI2HI2H8x", 5, 0, 11, 3, 0x10, 28, 0, 1, 4_280, 4_280)
+_POSTGRESQL_TLS: Final = pack(length=be32(8), ssl_request=be32(80877103))
+_X11_SETUP: Final = pack(byte_order=b"l", unused=u8(0), version=le16(11), minor_version_and_auth=bytes(8))
+_BOLT_HELLO: Final = pack(magic=be32(0x6060B017), versions=b"".join(map(be32, (0x40405, 0x40404, 3, 1))))
 _XMPP_STREAM: Final = (
     b"<stream:stream xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' version='1.0'>"
 )
@@ -97,7 +122,7 @@ PROBES: Final = (
         b"INFO server\r\n",
         rb"\$\d+\r\n# Server|-NOAUTH |-NOPERM |-ERR unknown command ['`]",
     ),
-    ServiceProbe("postgresql", (5432, 5433, 6432), struct.pack(">2I", 8, 80877103), rb"[SN]\Z|E\0\0..SFATAL"),
+    ServiceProbe("postgresql", (5432, 5433, 6432), _POSTGRESQL_TLS, rb"[SN]\Z|E\0\0..SFATAL"),
     ServiceProbe("mongodb", (27017, 27018, 27019), _MONGODB_BUILD_INFO, rb".{8}scan\xdd\x07\0\0"),
     ServiceProbe("memcached", (11211,), b"version\r\n", rb"VERSION \d|CLIENT_ERROR "),
     ServiceProbe("microsoft-ds", (139, 445), _framed(_SMB_NEGOTIATE, 4), rb"\0...[\xfe\xff]SMB|\x83\0\0\x01"),
@@ -117,16 +142,11 @@ PROBES: Final = (
     ServiceProbe("nfs", (2049,), _rpc_null_call(100_003, 3), rb"\x80\0\0.scan\0\0\0\x01\0{15}[\0\x02]"),
     ServiceProbe("rpcbind", (111,), _rpc_null_call(100_000, 2), rb"\x80\0\0.scan\0\0\0\x01\0{15}[\0\x02]"),
     ServiceProbe("msrpc", (135,), _DCERPC_BIND, rb"\x05\0[\x0c\x0d].\x10\0\0\0"),
-    ServiceProbe("x11", (6000, 6001), struct.pack("<cxH8x", b"l", 11), rb"[\0\x01].\x0b\0\0\0"),
+    ServiceProbe("x11", (6000, 6001), _X11_SETUP, rb"[\0\x01].\x0b\0\0\0"),
     ServiceProbe("ajp13", (8009,), b"\x12\x34\0\1\x0a", rb"AB\0\x01\x09"),
     ServiceProbe("java-rmi", (1099,), b"JRMI\0\2K", rb"N\0.[\w.:]+\0\0"),
     ServiceProbe("epmd", (4369,), b"\0\1n", rb"\0\0(?:\x11\x11|..name \S+ at port)"),
-    ServiceProbe(
-        "bolt",
-        (7687,),
-        struct.pack(">5I", 0x6060B017, 0x40405, 0x40404, 3, 1),
-        rb"\0\0[\0-\x04][\x01-\x05]\Z",
-    ),
+    ServiceProbe("bolt", (7687,), _BOLT_HELLO, rb"\0\0[\0-\x04][\x01-\x05]\Z"),
     ServiceProbe("beanstalkd", (11300,), b"list-tube-used\r\n", rb"USING default\r\n"),
     ServiceProbe("gearman", (4730,), b"\0REQ\0\0\0\x10" + _framed(b"scan", 4), rb"\0RES"),
     ServiceProbe(
