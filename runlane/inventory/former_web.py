@@ -48,14 +48,14 @@ def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: s
     """Build an UPDATE that closes the URLs, technologies or findings of services that stopped speaking HTTP.
 
     Each scan that gets a non-HTTP response increments `missed` in the service's rows of `table`. When
-    `missed` reaches `$6`, the row is closed by setting the timestamp column named by `closed_at`.
+    `missed` reaches `MISSES_TO_CLOSE`, the row is closed by setting the timestamp column `closed_at`.
 
     `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
     scans' workspace IDs, asset IDs, ports, run IDs and times.
     """
     return f"""
 UPDATE {table} o SET {assignments}
-  missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= $6 THEN s.at END
+  missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN s.at END
 FROM ({_SERVICES}) s
 WHERE o.workspace_id = s.workspace_id AND o.{closed_at} IS NULL AND o.last_seen < s.at AND {condition}
 """
@@ -75,9 +75,9 @@ _MARK_UNREACHABLE: Final = (
         "vulnerabilities",
         "unreachable_at",
         f"{_OF_ASSET} AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
-        """status = CASE WHEN o.missed + s.misses >= $6 THEN 'unreachable' ELSE o.status END,
+        f"""status = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN 'unreachable' ELSE o.status END,
            status_reason = 'Port ' || o.port || ' no longer speaks HTTP.', rechecked_at = s.at,
-           triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
+           triage = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN NULL ELSE o.triage END,""",
     )
     + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, "
     "o.unreachable_at AS at, s.run_id"
@@ -107,11 +107,11 @@ async def clear_web_details(
     misses = [*probes, *[each for each in probes if each[0].run_id in rescans] * (MISSES_TO_CLOSE - 1)]
     keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in misses])
     cleared = {(row["asset_id"], row["port"]): row["id"] for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
-    await conn.execute(_CLOSE_URLS, *keys, MISSES_TO_CLOSE)
-    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):
+    await conn.execute(_CLOSE_URLS, *keys)
+    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
         if row["at"] is not None:
             tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
-    for row in await conn.fetch(_MARK_UNREACHABLE, *keys, MISSES_TO_CLOSE):
+    for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
         if row["at"] is not None:
             change = to_row(row, events.FindingChange)
             tracker.events.append(events.vulnerability_changed(change, row["run_id"], "open", "unreachable"))

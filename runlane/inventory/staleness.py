@@ -16,7 +16,7 @@ from runlane.db.connection import Connection
 from runlane.inventory import events
 from runlane.inventory.triage import IS_OPEN
 
-_CUTOFF: Final = "statement_timestamp() - make_interval(days => $1)"
+_CUTOFF: Final = "statement_timestamp() - make_interval(days => $days)"
 _OF_ASSET: Final = "o.workspace_id = a.workspace_id AND o.asset_id = a.id"
 _IS_ADDRESS: Final = "pg_input_is_valid(a.value, 'inet')"
 
@@ -44,7 +44,7 @@ _HAS_DUE_ENTRIES: Final = " OR ".join(
 _FIND: Final = f"""
 SELECT a.id FROM assets a
 JOIN targets t ON t.workspace_id = a.workspace_id AND t.id = a.target_id AND t.deleted_at IS NULL
-WHERE a.id > $2 AND ({_IS_ASSET_DUE} OR {_HAS_DUE_ENTRIES}) ORDER BY a.id LIMIT $3
+WHERE a.id > $after AND ({_IS_ASSET_DUE} OR {_HAS_DUE_ENTRIES}) ORDER BY a.id LIMIT $limit
 """
 
 _LOAD: Final = """
@@ -56,14 +56,14 @@ _MARK: Final = {
     "assets": f"""
 UPDATE assets a
 SET stale_at = statement_timestamp(), addresses = CASE WHEN {_IS_ADDRESS} THEN a.addresses ELSE '{{}}' END
-WHERE a.id = ANY($2::uuid[]) AND {_IS_ASSET_DUE}
+WHERE a.id = ANY($ids::uuid[]) AND {_IS_ASSET_DUE}
 RETURNING a.id, 1
 """,
     **{
         table: f"""
 WITH marked AS (
   UPDATE {table} o SET stale_at = statement_timestamp()
-  FROM assets a WHERE a.id = ANY($2::uuid[]) AND {is_due}
+  FROM assets a WHERE a.id = ANY($ids::uuid[]) AND {is_due}
   RETURNING a.id
 )
 SELECT id, count(*) FROM marked GROUP BY id
@@ -79,7 +79,7 @@ async def find_unconfirmed(conn: Connection, after: UUID, limit: int, days: int)
     An asset is included if it, or one of its services, URLs or findings, has not been seen by a scan for
     `days` days and is not yet marked as stale. Pass the IDs to `mark_stale`.
     """
-    return await query.fetch_values(conn, _FIND, days, after, limit)
+    return await query.fetch_values(conn, _FIND, days=days, after=after, limit=limit)
 
 
 async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> list[UUID]:
@@ -95,7 +95,7 @@ async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> 
     await locks.lock_inventory(conn, {asset.target_id for asset in assets})
     counts: dict[UUID, Counter[str]] = defaultdict(Counter)
     for table, statement in _MARK.items():
-        for asset_id, count in await conn.fetch(statement, days, asset_ids):
+        for asset_id, count in await query.fetch_records(conn, statement, days=days, ids=asset_ids):
             counts[asset_id][table] = count
     await outbox.insert(conn, [events.asset_stale(a, counts[a.id]) for a in assets if a.id in counts])
     return list(counts)

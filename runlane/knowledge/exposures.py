@@ -326,28 +326,30 @@ RETURNING v.id, old.status IN ('resolved', 'closed') AS is_reopened, old.status 
     OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank AS is_worse
 """
 
-_IS_UNMATCHED: Final = """workspace_id = $1 AND observed_id = ANY ($2) AND verdict IS NOT NULL
-  AND fingerprint NOT IN (SELECT unnest($3::bytea[])) AND check_id <> ALL ($4)"""
+_IS_UNMATCHED: Final = """workspace_id = $workspace_id AND observed_id = ANY ($service_ids)
+  AND verdict IS NOT NULL AND fingerprint NOT IN (SELECT unnest($matched::bytea[]))
+  AND check_id <> ALL ($pending)"""
 
-# Only another version of the same product proves a fix. `$5` lists the products whose version is known, and
-# `$6` those that hide it. A suppressed exposure keeps its triage, in case the version returns.
+# Only another version of the same product proves a fix. `$known` lists the products whose version is known,
+# and `$hidden` those that hide it. A suppressed exposure keeps its triage, in case the version returns.
 _RESOLVE: Final = f"""
 WITH suppressed AS (
   UPDATE vulnerabilities SET verdict = 'fixed', evidence = 'The service no longer matches the advisory.'
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($5) AND NOT {IS_UNSETTLED} AND verdict <> 'fixed'
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($known) AND NOT {IS_UNSETTLED}
+    AND verdict <> 'fixed'
 ), resolved AS (
   UPDATE vulnerabilities SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL,
     unreachable_at = NULL, status_reason = NULL
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($5) AND {IS_UNSETTLED}
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($known) AND {IS_UNSETTLED}
 ), hidden AS (
   UPDATE vulnerabilities SET status_reason = 'The service no longer reveals a version of ' || product || '.',
     status = CASE status WHEN 'unreachable' THEN 'open' ELSE status END, unreachable_at = NULL
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($6) AND {IS_UNSETTLED}
+  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($hidden) AND {IS_UNSETTLED}
   RETURNING id, old.status <> new.status AS is_moved
 ), gone AS (
   UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = statement_timestamp(), triage = NULL,
     status_reason = 'The service has gone, or no longer identifies itself as ' || product || '.'
-  WHERE {_IS_UNMATCHED} AND service_id || product <> ALL ($5 || $6) AND {IS_OPEN}
+  WHERE {_IS_UNMATCHED} AND service_id || product <> ALL ($known || $hidden) AND {IS_OPEN}
   RETURNING id)
 SELECT id FROM hidden WHERE is_moved UNION ALL TABLE gone
 """
@@ -399,9 +401,12 @@ async def _write(
     service_ids = [each.id for each in page]
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
     worse, reopened = ({row["id"] for row in written if row[flag]} for flag in ("is_worse", "is_reopened"))
-    unmatched = (workspace_id, service_ids, list(rows), list(pending), list(known), list(hidden))
     moved = {row["id"] for row in written if row["is_back"]}
-    moved.update(await query.fetch_values(conn, _RESOLVE, *unmatched))
+    changed = await query.fetch_values(
+        conn, _RESOLVE, workspace_id=workspace_id, service_ids=service_ids, matched=list(rows),
+        pending=list(pending), known=list(known), hidden=list(hidden),
+    )  # fmt: skip
+    moved.update(changed)
     alerted = {key for service in page for key in service.alerted_ids or ()}
     states: dict[UUID, list[_State]] = defaultdict(list)
     for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids, list(alerted)):

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Cancellation, manual retry and release of work items by an operator."""
 
+from dataclasses import asdict
 from typing import Final
 from uuid import UUID
 
@@ -25,11 +26,10 @@ from runlane.work.states import WorkStatus, WorkVerb, allows_sql
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
 
-# $1 workspace, $2 ids, $3 status, $4 kind, $5 queue, $6 source, $7 limit
 _MATCHES_SELECTOR: Final = """
-  w.workspace_id = $1 AND ($2::uuid[] IS NULL OR w.id = ANY($2)) AND ($3::text IS NULL OR w.status = $3)
-  AND ($4::text IS NULL OR w.kind = $4) AND ($5::text IS NULL OR w.lane = $5)
-  AND ($6::text IS NULL OR w.source = $6)
+  w.workspace_id = $workspace_id AND ($ids::uuid[] IS NULL OR w.id = ANY($ids))
+  AND ($status::text IS NULL OR w.status = $status) AND ($kind::text IS NULL OR w.kind = $kind)
+  AND ($queue::text IS NULL OR w.lane = $queue) AND ($source::text IS NULL OR w.source = $source)
 """
 
 
@@ -37,10 +37,11 @@ _CANCEL: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
   WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.CANCEL, "w")}
-  ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
+  ORDER BY w.id LIMIT $limit FOR NO KEY UPDATE
 ), moved AS (
   UPDATE work_items w
-  SET status = '{WorkStatus.CANCELLED}', ended_at = clock_timestamp(), lease_expires_at = NULL, reason = $8
+  SET status = '{WorkStatus.CANCELLED}', ended_at = clock_timestamp(), lease_expires_at = NULL,
+      reason = $reason
   FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, old.status AS before
 )
@@ -76,7 +77,9 @@ async def cancel_items(
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
     """
-    rows = await conn.fetch(_CANCEL, *_selector_args(workspace_id, selector), audit.clean_reason)
+    rows = await query.fetch_records(
+        conn, _CANCEL, **_selector_args(workspace_id, selector), reason=audit.clean_reason
+    )
     if not rows:
         return []
     if running := [row["id"] for row in rows if row["before"] == WorkStatus.RUNNING]:
@@ -102,7 +105,7 @@ _RESET: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
   WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")}
-  ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
+  ORDER BY w.id LIMIT $limit FOR NO KEY UPDATE
 )
 UPDATE work_items w
 SET status = '{WorkStatus.RUNNABLE}', run_after = clock_timestamp(), failures = 0, losses = 0,
@@ -152,7 +155,7 @@ async def retry_items(
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
     """
-    rows = await conn.fetch(_RESET, *_selector_args(workspace_id, selector))
+    rows = await query.fetch_records(conn, _RESET, **_selector_args(workspace_id, selector))
     if not rows:
         return []
     if archived := [row["id"] for row in rows if row["was_archived"]]:
@@ -201,7 +204,7 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
     return WorkStatus(require_found(await query.fetch_value(conn, statement), "work_item", item_id))
 
 
-def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
+def _selector_args(workspace_id: UUID, selector: ItemSelector) -> dict[str, object]:
     """Return the SQL arguments for the statements that cancel or retry the work items matching `selector`.
 
     Raises `Invalid` if the selector is empty, because it would match every work item.
@@ -209,12 +212,4 @@ def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, 
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, queue or source."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
-    return (
-        workspace_id,
-        selector.ids,
-        selector.status,
-        selector.kind,
-        selector.queue,
-        selector.source,
-        CHUNK_SIZE,
-    )
+    return asdict(selector) | {"workspace_id": workspace_id, "limit": CHUNK_SIZE}

@@ -66,7 +66,7 @@ _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
-# Recovers up to $7 items whose leases expired more than $6 ago. The consecutive losses are the latest
+# Recovers items whose leases expired more than $grace ago. The consecutive losses are the latest
 # attempts that are known to have started. RUNNING_WORK looks redundant, but without it the planner assumes
 # on an idle queue that a third of all items have expired. Index: work_items_leases.
 # Locking returns an item's newest version, which may belong to a claim that committed after this statement's
@@ -74,10 +74,10 @@ _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row d
 _RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
-  WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
+  WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $grace::interval
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
-  ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
+  ORDER BY lease_expires_at LIMIT $max_recovered::bigint FOR NO KEY UPDATE SKIP LOCKED
 ), expired AS (
   UPDATE work_attempts a
   SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}',
@@ -118,8 +118,8 @@ lost AS MATERIALIZED (
 """
 
 _IS_ELIGIBLE: Final = f"""
-w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])
-  AND ($1 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR}
+w.run_after <= statement_timestamp() AND w.kind = ANY($kinds::text[])
+  AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR}
 """
 _IS_DUE: Final = (
     f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
@@ -139,8 +139,8 @@ _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
-  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND w.lane = ANY($8::text[])
-    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)
+  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND w.lane = ANY($queues::text[])
+    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
   ORDER BY w.id LIMIT 1
 )
 """
@@ -149,7 +149,7 @@ suspects AS MATERIALIZED (
 # nothing and the caller runs it again.
 _CLAIM_TEMPLATE: Final = f"""
 WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
-  SELECT n.* FROM unnest($8::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.replace("{after}", "true")}) AS n
+  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.replace("{after}", "true")}) AS n
   UNION ALL
   SELECT n.* FROM queues q,
     LATERAL ({_NEXT_HEAD.replace("{after}", "w.workspace_id > q.workspace_id")}) AS n
@@ -159,36 +159,37 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
   SELECT workspace_id, count(*) AS items FROM work_items w WHERE {RUNNING_WORK} GROUP BY workspace_id
 ), chosen AS (
   SELECT h.workspace_id, coalesce(b.items, 0) AS running,
-    coalesce(array_position($10::uuid[], h.workspace_id), 0) AS recency
+    coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
   FROM heads h LEFT JOIN busy b USING (workspace_id)
-  ORDER BY running, recency, h.run_after, h.id LIMIT $5::bigint
+  ORDER BY running, recency, h.run_after, h.id LIMIT $candidates::bigint
 ), ranked AS MATERIALIZED (
   SELECT c.workspace_id, c.recency, i.id, i.run_after, i.kind, i.limit_key, c.running + row_number() OVER (
       PARTITION BY c.workspace_id ORDER BY i.priority DESC, i.run_after, i.id) AS place
-  FROM chosen c, unnest($8::text[]) AS q (lane), LATERAL (
+  FROM chosen c, unnest($queues::text[]) AS q (lane), LATERAL (
     SELECT w.id, w.priority, w.run_after, w.kind, w.limit_key FROM work_items w
     WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {_IS_DUE}
-    ORDER BY w.priority DESC, w.run_after, w.id LIMIT $5::bigint
+    ORDER BY w.priority DESC, w.run_after, w.id LIMIT $candidates::bigint
   ) AS i
-  ORDER BY place, c.recency, i.run_after, i.id LIMIT $5::bigint
+  ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
 ), taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place, r.recency FROM {{admitted}} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
     AND NOT EXISTS (SELECT FROM lost)
   ORDER BY r.place, r.recency, r.run_after, r.id
-  LIMIT $2::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
+  LIMIT $limit::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
   UPDATE work_items w
-  SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(), worker = $1,
-      lease_expires_at = clock_timestamp() + l.lease
-  FROM taken t, unnest($3::text[], $4::interval[]) AS l (kind, lease)
+  SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(),
+      worker = $worker, lease_expires_at = clock_timestamp() + l.lease
+  FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
   RETURNING w.*, t.place, t.recency
 ), noted AS (
   INSERT INTO work_attempts
     (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
-  SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $9::boolean FROM claimed
+  SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $is_prefetch::boolean
+  FROM claimed
 )
 SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
 FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
@@ -197,7 +198,7 @@ ORDER BY c.place, c.recency, c.run_after, c.id
 """
 _CLAIM: Final = _CLAIM_TEMPLATE.format(limit_parts="", has_capacity="true", admitted="ranked")
 _CLAIM_WITH_LIMITS: Final = _CLAIM_TEMPLATE.format(
-    limit_parts=f"{limits.USAGE.format(rules='$11')}, {limits.RECORD_STARTS},",
+    limit_parts=f"{limits.USAGE.format(rules='$rules')}, {limits.RECORD_STARTS},",
     has_capacity=limits.HAS_CAPACITY,
     admitted=limits.ADMITTED,
 )
@@ -233,17 +234,13 @@ async def _recover_or_claim(
     recovered or claimed items.
     """
     limit = max(0, min(request.capacity[claim_lane], MAX_CLAIM_SIZE))
-    kinds, leases = list(request.leases), list(request.leases.values())
-    values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
-    arguments = (
-        *values,
-        eligible_queues(claim_lane, request.queues),
-        request.is_prefetch,
-        request.recent_workspaces,
-    )
-    if request.limits:
-        return await conn.fetch(_CLAIM_WITH_LIMITS, *arguments, request.limits)
-    return await conn.fetch(_CLAIM, *arguments)
+    return await query.fetch_records(
+        conn, _CLAIM_WITH_LIMITS if request.limits else _CLAIM, worker=request.worker, limit=limit,
+        kinds=list(request.leases), leases=list(request.leases.values()), rules=request.limits,
+        candidates=2 * limit + _EXTRA_CANDIDATES, grace=GRACE, max_recovered=max_recovered,
+        queues=eligible_queues(claim_lane, request.queues), is_prefetch=request.is_prefetch,
+        recent_workspaces=request.recent_workspaces,
+    )  # fmt: skip
 
 
 def _recovery_event(row: Record) -> Envelope:
@@ -253,10 +250,10 @@ def _recovery_event(row: Record) -> Envelope:
 
 
 _IS_WAITING: Final = f"""
-{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[])
-AND ($4 = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR} AND NOT (
+{RUNNABLE_WORK} AND w.lane = ANY($queues::text[]) AND w.kind = ANY($kinds::text[])
+AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
-    SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
+    SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $worker))
 """
 
 # Leases of all queues count, because every claim recovers them all. The limits on `run_after` let a skip scan
@@ -268,13 +265,13 @@ SELECT CASE
   ELSE least(
     {{next_check}},
     (SELECT min(w.run_after) FROM work_items w
-     WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $5::interval),
-    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $3::interval
+     WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $horizon::interval),
+    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $grace::interval
   ) - statement_timestamp()
 END
 """
 _NEXT_DUE: Final = _NEXT_DUE_TEMPLATE.format(has_capacity="true", next_check="NULL")
-_NEXT_DUE_WITH_LIMITS: Final = f"WITH {limits.USAGE.format(rules='$6')}" + _NEXT_DUE_TEMPLATE.format(
+_NEXT_DUE_WITH_LIMITS: Final = f"WITH {limits.USAGE.format(rules='$rules')}" + _NEXT_DUE_TEMPLATE.format(
     has_capacity=limits.HAS_CAPACITY, next_check=limits.NEXT_CHECK
 )
 
@@ -294,10 +291,10 @@ async def time_until_due(
     The result is zero or negative if an item is due now, although another worker may claim it first. Items
     that are delayed by more than `horizon` are ignored, so that the cost does not grow with their number.
     """
-    values = (eligible_queues(claim_lane, queues), list(kinds), GRACE, worker, horizon)
-    due: timedelta | None = await (
-        conn.fetchval(_NEXT_DUE_WITH_LIMITS, *values, rules) if rules else conn.fetchval(_NEXT_DUE, *values)
-    )
+    due: timedelta | None = await query.fetch_value(
+        conn, _NEXT_DUE_WITH_LIMITS if rules else _NEXT_DUE, queues=eligible_queues(claim_lane, queues),
+        kinds=list(kinds), grace=GRACE, worker=worker, horizon=horizon, rules=rules,
+    )  # fmt: skip
     return due
 
 

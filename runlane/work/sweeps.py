@@ -10,6 +10,7 @@ its data back.
 """
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Final
 from uuid import UUID
 
@@ -17,26 +18,25 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.work.states import AgingPolicy, WorkVerb, allows_sql
 
-# $1: seconds per priority step, $2: ceiling
 _GAIN: Final = """least(
-  floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $1::int) - w.aged,
-  $2::int - w.priority)"""
+  floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $step_s::int)
+  - w.aged, $ceiling::int - w.priority)"""
 
 _SHOULD_RISE: Final = f"{allows_sql(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
 
 # Index: work_items_list.
 _FIND_OVERDUE: Final = f"""
 SELECT owed.id FROM workspaces s CROSS JOIN LATERAL (
-  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $3 AND {_SHOULD_RISE}
-  ORDER BY w.id LIMIT $4
+  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $after AND {_SHOULD_RISE}
+  ORDER BY w.id LIMIT $limit
 ) AS owed
-ORDER BY owed.id LIMIT $4
+ORDER BY owed.id LIMIT $limit
 """
 
 _AGE: Final = f"""
 WITH owed AS MATERIALIZED (
   SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w
-  WHERE w.id = ANY($3::uuid[]) AND {_SHOULD_RISE}
+  WHERE w.id = ANY($ids::uuid[]) AND {_SHOULD_RISE}
   FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE work_items w SET priority = w.priority + o.gain, aged = w.aged + o.gain
@@ -52,7 +52,7 @@ async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingP
     """
     if not policy.step_s:
         return []
-    return await query.fetch_values(conn, _FIND_OVERDUE, policy.step_s, policy.ceiling, after, limit)
+    return await query.fetch_values(conn, _FIND_OVERDUE, **asdict(policy), after=after, limit=limit)
 
 
 async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingPolicy) -> list[UUID]:
@@ -60,19 +60,21 @@ async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingP
 
     Returns the ids of the items that changed. Idempotent, and skips locked rows.
     """
-    return await query.fetch_values(conn, _AGE, policy.step_s, policy.ceiling, ids)
+    return await query.fetch_values(conn, _AGE, **asdict(policy), ids=ids)
 
 
 # Index: work_items_archival.
-_IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $1) AND archived_at IS NULL"
+_IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $days) AND archived_at IS NULL"
 
-_FIND_ARCHIVABLE: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
+_FIND_ARCHIVABLE: Final = (
+    f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $after ORDER BY id LIMIT $limit"
+)
 
 # Attempts are aggregated from the table, not from RETURNING: the statement still sees them and can use the
 # index.
 _ARCHIVE: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT workspace_id, id FROM work_items WHERE {_IS_OLD} AND id = ANY($2::uuid[])
+  SELECT workspace_id, id FROM work_items WHERE {_IS_OLD} AND id = ANY($ids::uuid[])
   FOR NO KEY UPDATE SKIP LOCKED
 ), details AS (
   DELETE FROM work_item_details d USING chosen c
@@ -96,7 +98,7 @@ RETURNING w.id
 
 async def find_archivable(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
     """Return the next page of ids of unarchived items that ended more than `days` ago."""
-    return await query.fetch_values(conn, _FIND_ARCHIVABLE, days, after, limit)
+    return await query.fetch_values(conn, _FIND_ARCHIVABLE, days=days, after=after, limit=limit)
 
 
 async def archive_items(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
@@ -104,4 +106,4 @@ async def archive_items(conn: Connection, ids: Sequence[UUID], days: int) -> lis
 
     Idempotent, and skips locked rows.
     """
-    return await query.fetch_values(conn, _ARCHIVE, days, ids)
+    return await query.fetch_values(conn, _ARCHIVE, days=days, ids=ids)

@@ -38,10 +38,10 @@ class PriorityChange:
 def _update_jobs_sql(condition: str) -> str:
     return f"""
 WITH found AS (
-  SELECT id, status AS was FROM jobs WHERE {condition} AND priority <> $1 ORDER BY id FOR UPDATE
+  SELECT id, status AS was FROM jobs WHERE {condition} AND priority <> $rank ORDER BY id FOR UPDATE
 ), changed AS (
   UPDATE jobs
-  SET priority = $1, dispatch_id = CASE WHEN jobs.status = {PENDING} THEN NULL ELSE jobs.dispatch_id END
+  SET priority = $rank, dispatch_id = CASE WHEN jobs.status = {PENDING} THEN NULL ELSE jobs.dispatch_id END
   FROM found
   WHERE jobs.id = found.id
   RETURNING jobs.status
@@ -50,10 +50,10 @@ SELECT count(*) AS jobs, count(*) FILTER (WHERE status = {PENDING}) AS moved FRO
 """
 
 
-_UPDATE_RUN_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND {LIVE_JOB}")
-_UPDATE_STEP_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND step_id = $3 AND {LIVE_JOB}")
+_UPDATE_RUN_JOBS: Final = _update_jobs_sql(f"run_id = $run_id AND {LIVE_JOB}")
+_UPDATE_STEP_JOBS: Final = _update_jobs_sql(f"run_id = $run_id AND step_id = $step_id AND {LIVE_JOB}")
 # Only unfinished jobs can be cancelled, so that guard selects them.
-_UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_allows_sql(JobVerb.CANCEL)}")
+_UPDATE_JOB: Final = _update_jobs_sql(f"id = $job_id AND {job_allows_sql(JobVerb.CANCEL)}")
 
 
 async def set_run_priority(
@@ -73,7 +73,7 @@ async def set_run_priority(
         await query.execute(conn, update(job_histories).filter_by(id=run_id).values(priority=priority.rank))
     clear = update(run_steps).filter_by(run_id=run_id, closed_at=None).values(priority=None)
     cleared = await query.execute(conn, clear.where(run_steps.c.priority.is_not(None)))
-    ((jobs, moved),) = await conn.fetch(_UPDATE_RUN_JOBS, priority.rank, run_id)
+    ((jobs, moved),) = await query.fetch_records(conn, _UPDATE_RUN_JOBS, rank=priority.rank, run_id=run_id)
     if is_changed or cleared or jobs:
         entry = AuditEntry(AuditAction.RUN_PRIORITY, workspace_id, names.run_subject(run_id), jobs=jobs)
         await _nudge_and_audit(conn, run_id, priority, audit, entry)
@@ -96,7 +96,9 @@ async def set_step_priority(
     if is_changed := step.priority != priority.rank:
         statement = update(run_steps).where(is_step(run.id, ref.step_id)).values(priority=priority.rank)
         await query.execute(conn, statement)
-    ((jobs, moved),) = await conn.fetch(_UPDATE_STEP_JOBS, priority.rank, run.id, ref.step_id)
+    ((jobs, moved),) = await query.fetch_records(
+        conn, _UPDATE_STEP_JOBS, rank=priority.rank, run_id=run.id, step_id=ref.step_id
+    )
     if is_changed or jobs:
         entry = AuditEntry(
             AuditAction.STEP_PRIORITY, ref.workspace_id, ref.subject, step_id=ref.step_id, jobs=jobs
@@ -117,7 +119,7 @@ async def set_job_priority(
     job = await read_job(conn, workspace_id, job_id)
     job.require_live()
     await lock_run(conn, workspace_id, job.run_id)
-    ((jobs, moved),) = await conn.fetch(_UPDATE_JOB, priority.rank, job_id)
+    ((jobs, moved),) = await query.fetch_records(conn, _UPDATE_JOB, rank=priority.rank, job_id=job_id)
     if jobs:
         entry = AuditEntry(AuditAction.JOB_PRIORITY, workspace_id, names.job_subject(job_id), job_id=job_id)
         await _nudge_and_audit(conn, job.run_id, priority, audit, entry)

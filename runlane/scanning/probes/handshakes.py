@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from runlane.scanning.probes.binary import be16, pack
 from runlane.core.addresses import parse_address
+from runlane.scanning.probes.binary import be16, pack
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_session
 
 T = TypeVar("T")

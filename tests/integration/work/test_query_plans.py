@@ -10,6 +10,7 @@ import pytest_asyncio
 from benchmarks.growth import count_buffers
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
+from runlane.db.query import fetch_records
 from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, sweeps
@@ -34,20 +35,22 @@ def planner() -> Mapping[str, str]:
     return {}
 
 
-async def plan(pool: Pool, sql: str, *args: object) -> str:
+async def plan(pool: Pool, sql: str, *args: object, **params: object) -> str:
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)
+        rows = await fetch_records(conn, f"EXPLAIN (COSTS OFF) {sql}", *args, **params)
     return "\n".join(row[0] for row in rows)
 
 
-async def blocks_read(pool: Pool, sql: str, *args: object) -> int:
+async def blocks_read(pool: Pool, sql: str, *args: object, **params: object) -> int:
     """Run a statement, roll it back, and return the number of pages it read."""
     async with pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        (row,) = await conn.fetch(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON, TIMING OFF) {sql}", *args)
+        (row,) = await fetch_records(
+            conn, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON, TIMING OFF) {sql}", *args, **params
+        )
         await transaction.rollback()
     top = row[0][0]["Plan"]
     return int(top["Shared Hit Blocks"] + top["Shared Read Blocks"])
@@ -95,25 +98,29 @@ async def crowded(pool: Pool) -> UUID:
 
 
 QUEUES = ["extraction", "general"]
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, QUEUES, False, ())
-NEXT_DUE = (["general"], [KIND], timedelta(0), "w", timedelta(seconds=5))
+CLAIM = {
+    "worker": "w", "limit": 16, "kinds": [KIND], "leases": [timedelta(seconds=300)], "candidates": 40,
+    "grace": timedelta(0), "max_recovered": 10, "queues": QUEUES, "is_prefetch": False,
+    "recent_workspaces": (),
+}  # fmt: skip
+NEXT_DUE = CLAIM | {"queues": ["general"], "horizon": timedelta(seconds=5)}
 
 
 async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, claims._CLAIM, *CLAIM)
+    found = await plan(pool, claims._CLAIM, **CLAIM)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
     # Claiming 16 items from 50 queues must not read the backlog.
-    assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 3_000
+    assert await blocks_read(pool, claims._CLAIM, **CLAIM) < 3_000
 
 
 @pytest.mark.parametrize(("priorities", "delay_days"), [(1, 0), (990, 0), (3, 1)])
 async def test_claim_cost_does_not_grow_with_the_backlog(
     pool: Pool, crowded: UUID, priorities: int, delay_days: int
 ) -> None:
-    before = await blocks_read(pool, claims._CLAIM, *CLAIM)
+    before = await blocks_read(pool, claims._CLAIM, **CLAIM)
     await pool.execute(
         """WITH more AS (
              INSERT INTO work_items (workspace_id, kind, lane, status, priority, run_after)
@@ -126,13 +133,13 @@ async def test_claim_cost_does_not_grow_with_the_backlog(
     )  # fmt: skip
     await pool.execute("VACUUM ANALYZE work_items")
 
-    assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 1.3 * before
+    assert await blocks_read(pool, claims._CLAIM, **CLAIM) < 1.3 * before
 
 
 async def test_recovery_and_archiving_use_their_indexes(pool: Pool, crowded: UUID) -> None:
-    recovery = await plan(pool, claims._CLAIM, *CLAIM)
-    archival = await plan(pool, sweeps._FIND_ARCHIVABLE, 0, uuid4(), 10) + await plan(
-        pool, sweeps._ARCHIVE, 0, [uuid4()]
+    recovery = await plan(pool, claims._CLAIM, **CLAIM)
+    archival = await plan(pool, sweeps._FIND_ARCHIVABLE, days=0, after=uuid4(), limit=10) + await plan(
+        pool, sweeps._ARCHIVE, days=0, ids=[uuid4()]
     )
 
     assert "work_items_leases" in recovery
@@ -142,7 +149,7 @@ async def test_recovery_and_archiving_use_their_indexes(pool: Pool, crowded: UUI
 
 
 async def test_aging_does_not_read_ended_items(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, sweeps._FIND_OVERDUE, 60, 10, UUID(int=0), 1_000)
+    found = await plan(pool, sweeps._FIND_OVERDUE, step_s=60, ceiling=10, after=UUID(int=0), limit=1_000)
 
     assert "work_items_list" in found
     assert "Seq Scan on work_items" not in found
@@ -154,7 +161,7 @@ async def test_next_due_cost_does_not_grow_with_delayed_items(
     await pool.execute("UPDATE work_items SET run_after = now() + interval '1 day' WHERE status = 'runnable'")
     await pool.execute("VACUUM ANALYZE work_items")
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
-        before = await blocks_read(own, claims._NEXT_DUE, *NEXT_DUE)
+        before = await blocks_read(own, claims._NEXT_DUE, **NEXT_DUE)
         await pool.execute(
             """INSERT INTO work_items (workspace_id, kind, lane, status, priority, run_after)
                SELECT $1, $2, 'general', 'runnable', 5, now() + n * interval '1 minute'
@@ -162,12 +169,12 @@ async def test_next_due_cost_does_not_grow_with_delayed_items(
             crowded, KIND, 8 * BACKLOG,
         )  # fmt: skip
 
-        assert await blocks_read(own, claims._NEXT_DUE, *NEXT_DUE) < 2 * before
+        assert await blocks_read(own, claims._NEXT_DUE, **NEXT_DUE) < 2 * before
 
 
 async def test_next_due_query_uses_only_partial_indexes(database: Database, crowded: UUID) -> None:
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
-        found = await plan(own, claims._NEXT_DUE, *NEXT_DUE)
+        found = await plan(own, claims._NEXT_DUE, **NEXT_DUE)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found

@@ -99,7 +99,7 @@ async def test_failing_claims_are_reported_and_retried(
     monkeypatch.setattr("runlane.work.runner.executor.CHECK_INTERVAL", timedelta(seconds=0.1))
     async with queue_worker(settings):
         with monkeypatch.context() as broken:
-            broken.setattr("runlane.work.claims._CLAIM", "SELECT FROM missing")
+            broken.setattr("runlane.work.claims._CLAIM", "SELECT $worker FROM missing")
             item = await work_runner.enqueue("succeed")
             await until(is_reported)
         await work_runner.wait_for_status(item, "done")

@@ -15,6 +15,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.jobs import finalization
 from runlane.registry.runs import bulk, cancel, priority
@@ -216,11 +217,12 @@ async def test_cancel_and_priority_queries_do_not_read_finished_jobs(pool: Pool,
     )
     await pool.execute("VACUUM ANALYZE jobs")
 
+    numbered, *values = to_sql(priority._UPDATE_STEP_JOBS, rank=1, run_id=run_id, step_id="a")
     for sql, arguments in (
         (bulk._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
         (cancel._FIRST_CHUNK, [run_id, "a", 1000]),
         (bulk._REMAINING_JOBS, [run_id, None, 1000]),
-        (priority._UPDATE_STEP_JOBS, [1, run_id, "a"]),
+        (numbered, values),
         (run_service._EMPTY_DISPATCHES, [run_id, "run/x"]),
     ):
         found = await plan(pool, sql, *arguments)
