@@ -1,4 +1,4 @@
-"""Build a release: both wheels, the documents for users and the list of dependency licenses.
+"""Build a release: both wheels, their constraints, the documents for users and the dependencies' licenses.
 
 `make dist` runs this in an environment with the packages of `requirements.lock`, whose metadata it reads.
 """
@@ -19,6 +19,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 UV: Final = shutil.which("uv", path=ROOT / ".tools/uv/bin") or "uv"
 DOCUMENTS: Final = ("CHANGELOG.md", "LICENSE", "SECURITY.md")
 
+_SCREENSHOTS: Final = ("playwright", "pyee")
 _PERMISSIVE: Final = re.compile(
     r"(Apache([- ]2(\.0)?| Software)|(3-Clause )?BSD|BSD-[23]-Clause|ISC|MIT(-0)?|PSF(-2\.0|L)|Unlicense)"
     r"( License)?"
@@ -27,9 +28,8 @@ _PERMISSIVE: Final = re.compile(
 
 
 def read_lock(name: str) -> list[Requirement]:
-    """Return the pins of a lock file that apply to this platform and Python version."""
-    pins = map(Requirement, re.findall(r"^(\w.*) \\$", (ROOT / name).read_text(), re.MULTILINE))
-    return [pin for pin in pins if not pin.marker or pin.marker.evaluate()]
+    """Return the pins of a lock file, for all platforms and Python versions."""
+    return [*map(Requirement, re.findall(r"^(\w.*) \\$", (ROOT / name).read_text(), re.MULTILINE))]
 
 
 def describe_license(package: Distribution) -> str:
@@ -55,11 +55,13 @@ def describe_license(package: Distribution) -> str:
 
 
 def license_rows() -> Iterator[str]:
-    """Yield a Markdown table row for each package that the server and its `embedded` extra install."""
-    required = {pin.name for pin in read_lock("deploy/requirements.lock")}
+    """Yield a Markdown table row for each package that the server and its extras install here."""
+    in_image = {pin.name for pin in read_lock("deploy/requirements.lock")}
     for pin in read_lock("requirements.lock"):
+        if pin.marker and not pin.marker.evaluate():
+            continue
         package = distribution(pin.name)
-        extra = "" if pin.name in required else "`embedded`"
+        extra = "`screenshots`" if pin.name in _SCREENSHOTS else "" if pin.name in in_image else "`embedded`"
         yield f"| {pin.name} | {package.version} | {describe_license(package)} | {extra} |\n"
 
 
@@ -72,6 +74,8 @@ def build(folder: Path) -> None:
     for name in DOCUMENTS:
         shutil.copy(ROOT / name, folder)
     (folder / "DEPENDENCY-LICENSES.md").write_text(licenses)
+    # Hashes would make pip refuse the two wheels, which have none.
+    (folder / "constraints.txt").write_text("".join(f"{pin}\n" for pin in read_lock("requirements.lock")))
 
 
 if __name__ == "__main__":

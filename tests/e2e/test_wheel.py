@@ -7,12 +7,14 @@ import shutil
 import socket
 import subprocess
 import sys
+from importlib.metadata import Distribution
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
+from packaging.utils import canonicalize_name
 
-from deploy.dist import UV
+from deploy.dist import UV, read_lock
 from tests.e2e.commands import find_processes
 from tests.support.paths import ROOT
 from tests.support.servers.sources import stack_environment
@@ -106,8 +108,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     env = {"UV_SYSTEM_CERTS": "true", **os.environ}
     subprocess.run([sys.executable, ROOT / "deploy/dist.py"], cwd=folder, env=env, check=True)
     # uv has the packages in its cache, whereas pip would take a minute or more.
-    lock = ROOT / "requirements.lock"
-    pip = f'pip() {{ UV_SYSTEM_CERTS=true "{UV}" pip "$@" --constraints "{lock}"; }}\n'
+    pip = f'pip() {{ UV_SYSTEM_CERTS=true "{UV}" pip "$@"; }}\n'
     run_shell(pip + "".join(read_steps("install.md")), folder, folder)
     assert (folder / "runlane-env/bin/runlane").exists()
     return folder
@@ -127,6 +128,14 @@ def test_wheels_are_complete_and_share_no_file(release: Path) -> None:
     assert not set.intersection(*contents)
     documents = {path.stem for path in release.glob("dist/*.md")}
     assert documents == {"CHANGELOG", "DEPENDENCY-LICENSES", "SECURITY"}
+
+
+def test_installation_has_the_locked_versions(release: Path) -> None:
+    folders = release.glob("runlane-env/lib/*/site-packages/*.dist-info")
+    installed = {(canonicalize_name(each.name), each.version) for each in map(Distribution.at, folders)}
+    locked = {(pin.name, str(pin.specifier).removeprefix("==")) for pin in read_lock("requirements.lock")}
+
+    assert {name for name, _ in installed - locked} - {"pip", "setuptools"} == {"runlane", "runlane-sdk"}
 
 
 def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 from uuid import uuid4
@@ -98,8 +99,14 @@ async def find_program(
     passes, the first one whose test run timed out is used.
 
     Raises:
-        Unavailable: Every candidate is missing, is a different program or fails the self-test.
+        Unavailable: Every candidate is missing, is a different program or fails the self-test, or the
+            program's driver is not installed.
     """
+    if program.driver and not find_spec(program.driver):
+        raise Unavailable(
+            f"The Python package {program.driver} is not installed. Run `pip install {program.driver}` in "
+            "Runlane's environment and restart the worker."
+        )
     problems, untested = [], []
     for path in find_executables(names):
         try:

@@ -139,6 +139,8 @@ class Program:
     """Builds an offline command that must write its output file for the program to count as usable."""
     remedy: str = "Put a working version first on PATH and restart the worker."
     """Advice for a program that is installed but unusable."""
+    driver: str | None = None
+    """An optional Python package through which Runlane controls the program."""
 
 
 @dataclass(frozen=True, slots=True)

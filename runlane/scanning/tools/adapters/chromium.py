@@ -28,7 +28,8 @@ PROGRAM: Final = Program(
     EXECUTABLES[0],
     (EXECUTABLES[0], "--version"),
     r"(?:Chromium|Google Chrome|HeadlessChrome)[^\d]*([\d.]+)",
-    install="apt-get install chromium-headless-shell",
+    install="apt-get install chromium-headless-shell && pip install playwright",
+    driver="playwright",
     aliases=EXECUTABLES[1:],
     self_test=capture_blank_page,
     remedy=(

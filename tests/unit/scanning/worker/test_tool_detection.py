@@ -1,5 +1,6 @@
 """Detection of browsers that are installed but cannot take screenshots."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,15 @@ async def test_broken_browser_is_disabled_with_reason_and_remedy(
     assert (tools.slots, tools.paths, tools.versions) == ({"probe": 1}, {}, {})
     assert reason in tools.disabled["browser"]
     assert "chromium-sandbox" in tools.disabled["browser"]
+
+
+async def test_browser_needs_playwright(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "playwright", None)
+
+    tools = await detect(tmp_path, {"chromium": VERSION + "echo x > page.png"})
+
+    assert tools.slots == {"probe": 1}
+    assert "`pip install playwright`" in tools.disabled["browser"]
 
 
 async def test_slow_browser_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
