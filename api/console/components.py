@@ -47,6 +47,7 @@ _SYMBOLS = {
 }
 """A status has its own symbol, or else that of its tone."""
 
+MIN_LONG_TABLE_ROWS = 10
 SEVERITIES = ("critical", "high", "medium", "low", "info")
 
 
@@ -174,6 +175,10 @@ class Table(Block):
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
+
+    @property
+    def is_long(self) -> bool:
+        return len(self.rows) >= MIN_LONG_TABLE_ROWS
 
 
 @dataclass(frozen=True)

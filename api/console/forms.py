@@ -54,6 +54,8 @@ class Field:
     default: object = None
     is_required: bool = False
     autocomplete: str = "off"
+    is_advanced: bool = False
+    """Whether the field is folded under "More options"."""
 
 
 REASON: Final = Field("reason", help="Recorded in the audit log.")

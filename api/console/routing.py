@@ -35,12 +35,19 @@ NAVIGATION: Final = {
         "/inventory/urls",
         "/screenshots",
     ),
-    "Advisories": ("/advisories", "/advisories/sources"),
     "Targets": ("/targets", "/projects"),
     "Runs": ("/runs", "/schedules", "/definitions"),
     "Scope": ("/scope",),
     "Notifications": ("/notifications",),
-    "Settings": ("/integrations", "/members", "/members/sessions", "/keys", "/audit"),
+    "Settings": (
+        "/integrations",
+        "/members",
+        "/members/sessions",
+        "/keys",
+        "/audit",
+        "/advisories",
+        "/advisories/sources",
+    ),
     "System": ("/workers", "/jobs", "/backlog", "/work-items", "/lanes", "/dead-letters"),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""

@@ -36,6 +36,8 @@ async def submit(page: Page, **values: Any) -> None:
     """Fill in the open form, by field name, and submit it."""
     for name, value in values.items():
         control = page.locator(f"#action [name={name}]")
+        if await page.locator(f"#action details:not([open]) [name={name}]").count():
+            await page.get_by_text("More options").click()
         is_menu = await control.evaluate("(node) => node.matches('select')")
         await (control.select_option(value) if is_menu else control.fill(str(value)))
     await page.locator("#action").get_by_role("button").last.click()

@@ -141,7 +141,7 @@ def _describe_standing(claim: ClaimRow) -> Status:
     return Status("superseded" if claim.superseded_at else "disputed" if claim.is_dissent else claim.status)
 
 
-@page("/advisories/sources", Scope.ADVISORIES_READ, "Sources")
+@page("/advisories/sources", Scope.ADVISORIES_READ, "Advisory sources")
 async def list_sources(context: Context) -> View:
     found = await rest.list_sources(context.access, context.query(SourceQuery))
     columns = [

@@ -1,6 +1,7 @@
 """The console form that starts a run. The form for schedules uses the same fields."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Annotated, Final, cast
 from uuid import UUID
 
@@ -80,10 +81,10 @@ async def load_scan_fields(context: Context) -> list[Field]:
             choices=definitions,
             default="domain_discovery",
         ),
-        Field("priority"),
+        Field("priority", is_advanced=True),
         Field("ports", help="Such as 22,443,8000-8100."),
-        Field("resolver", "DNS server", "An IP address, optionally with a port."),
-        await load_network_field(context, "The network of the entered targets."),
+        Field("resolver", "DNS server", "An IP address, optionally with a port.", is_advanced=True),
+        replace(await load_network_field(context, "The network of the entered targets."), is_advanced=True),
         *(intrusive_fields if context.can(Scope.RUNS_INTRUSIVE) else ()),
         Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
     ]

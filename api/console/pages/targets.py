@@ -47,7 +47,7 @@ def _scan_path(target: Target) -> str:
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that count open findings (one tile per severity), hosts and services."""
+    """Build the dashboard tiles that count open findings (per severity above info), hosts and services."""
     findings = [
         Stat(
             Severity(name),
@@ -55,6 +55,7 @@ def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = N
             with_query("/findings", severity=name, target=target),
         )
         for name, count in reversed(list(summary.findings))
+        if name != "info"
     ]
     hosts = Stat("Hosts", summary.hosts, with_query("/inventory", target=target))
     services = Stat("Services", summary.services, with_query("/inventory/services", target=target))

@@ -3,6 +3,7 @@
 import csv
 import io
 import re
+from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +15,8 @@ pytestmark = pytest.mark.integration
 
 
 async def download(console: ConsoleClient, path: str) -> list[dict[str, str]]:
-    response = await console.open(links_of(await console.open(path), ".export")[0])
+    with patch("api.console.components.MIN_LONG_TABLE_ROWS", 1):
+        response = await console.open(links_of(await console.open(path), ".export")[0])
     return list(csv.DictReader(io.StringIO(response.text)))
 
 
@@ -84,12 +86,22 @@ async def test_csv_has_every_matching_page_and_no_formulas(
     console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await console.submit("/targets/new", {"text": "\n".join(f"h{n:03}.test,t{n % 2}" for n in range(420))})
+    for query, links in (("", 1), ("limit=2", 1), ("search=h001.test", 0)):
+        assert len(links_of(await console.open(f"/targets?{query}"), ".export")) == links, query
     rows = await download(console, "/targets?tag=t1&sort=value&limit=2")
     assert [row["Target"] for row in rows] == [f"h{n:03}.test" for n in range(1, 420, 2)]
     await console.submit("/projects/new", {"name": "=1+1;@x", "port": "80"})
     assert (await download(console, "/projects"))[0]["Project"] == "'=1+1;'@x"
     monkeypatch.setattr("api.console.export.MAX_ROWS", 419)
     assert "Narrow it" in text_of(await console.http.get("/targets?_csv=1"))
+
+
+async def test_rare_options_are_folded_until_they_have_a_value_or_an_error(console: ConsoleClient) -> None:
+    refused = await console.submit("/runs/new", {"hosts": "good.test", "resolver": "no where"})
+
+    assert select(await console.open("/runs/new"), "details:not([open]) #field-resolver")
+    assert select(await console.open("/runs/new?priority=low"), "details[open] #field-priority")
+    assert select(refused, "details[open] #field-resolver")
 
 
 async def test_a_run_of_a_built_in_definition_is_named_after_its_targets(
