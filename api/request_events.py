@@ -68,9 +68,10 @@ def emits(
         @wraps(route)
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> ResponseT:
             response = await route(*args, **kwargs)
-            access, model = cast("Access", kwargs["access"]), kwargs.get("body")
+            arguments = signature.bind(*args, **kwargs).arguments  # The console passes them by position.
+            access, model = cast("Access", arguments["access"]), arguments.get("body")
             body = model.model_dump(mode="json", exclude_unset=True) if isinstance(model, BaseModel) else {}
-            reason = cast("str | None", kwargs.get("reason", body.pop("reason", None)))
+            reason = cast("str | None", arguments.get("reason", body.pop("reason", None)))
             resource = response.model_dump(include={"id", "version"})
             entry = RequestAuditEntry(
                 leaf,
