@@ -36,6 +36,7 @@ def _validate_storable(value: object) -> object:
 
 Printable = Annotated[str, AfterValidator(_validate_printable)]
 Name = Annotated[Printable, StringConstraints(min_length=1, max_length=200, strip_whitespace=True)]
+ShortValue = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 JsonObject = Annotated[dict[str, object], AfterValidator(_validate_storable)]
 
 

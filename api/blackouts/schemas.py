@@ -12,10 +12,11 @@ from api.schemas import (
     ReasonRequest,
     RequestModel,
     ResponseModel,
-    TagName,
+    ScopeField,
     Timestamp,
 )
 from runlane.registry.policies.blackout_windows import BlackoutPolicy
+from runlane_sdk.scope import Scope
 
 
 class WeeklyWindow(RequestModel):
@@ -27,29 +28,27 @@ class WeeklyWindow(RequestModel):
     time_zone: Annotated[Printable, Field(max_length=64)] = "UTC"
 
 
-class NewBlackout(ReasonRequest):
-    """A request to create a one-off or weekly blackout window.
-
-    It applies to the whole workspace unless `target_id`, `tag` or `network` is set.
-    """
-
+class BlackoutOptions(ReasonRequest):
     starts_at: Timestamp | None = None
     ends_at: Timestamp | None = None
     weekly: WeeklyWindow | None = None
-    target_id: UUID | None = Field(default=None, description="Cover only this target.")
-    tag: TagName | None = Field(default=None, description="Cover only targets with this tag.")
     network: NetworkRef = Field(default=None, description="Cover only this internal network (name or id).")
     policy: BlackoutPolicy = Field(
         default=BlackoutPolicy.FINISH, description="Let running jobs finish, or rerun them later."
     )
 
 
+class NewBlackout(BlackoutOptions):
+    """A request to create a one-off or weekly blackout window. Without `scope`, it covers all hosts."""
+
+    scope: ScopeField
+
+
 class Blackout(ResponseModel):
-    """A blackout window for the whole workspace or for some of its targets."""
+    """A period in which the hosts of a scope are not scanned."""
 
     id: UUID
-    target_id: UUID | None
-    tag: str | None
+    scope: Scope
     network_id: UUID | None
     policy: BlackoutPolicy
     starts_at: datetime | None

@@ -28,12 +28,12 @@ async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
 
 @router.post("/exclusions", responses=problems(NotFound, Conflict))
 async def create_exclusion(access: WritePolicies, body: NewExclusion) -> CreatedExclusion:
-    """Exclude a domain, host, network or port from scanning. Idempotent.
+    """Exclude the hosts of a scope from scanning, or only one of their ports. Idempotent.
 
     Matching pending jobs are skipped, and matching running jobs are cancelled.
     """
     request = exclusions.NewExclusion(
-        access.workspace_id, body.kind, body.value, body.target_id, body.network
+        access.workspace_id, body.scope, body.port, body.network, body.allow_unknown_hosts
     )
     row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))
     return CreatedExclusion.model_validate(row)
@@ -57,10 +57,10 @@ async def delete_exclusion(
 
 @router.post("/platform/exclusions", responses=problems(Conflict))
 async def create_platform_exclusion(access: PlatformAdmin, body: NewPlatformExclusion) -> CreatedExclusion:
-    """Exclude a domain, host, network or port from scanning in all workspaces.
+    """Exclude hosts or a port from scanning in all workspaces.
 
     Requires a platform key.
     """
-    request = exclusions.NewExclusion(None, body.kind, body.value)
+    request = exclusions.NewExclusion(None, body.scope, body.port)
     row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))
     return CreatedExclusion.model_validate(row)

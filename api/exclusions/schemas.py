@@ -1,52 +1,50 @@
 """Request and response models for scan exclusions."""
 
 from datetime import datetime
-from typing import Annotated, Self
+from typing import Annotated
 from uuid import UUID
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import Field
 
-from api.schemas import NetworkRef, Printable, ReasonRequest, ResponseModel
-from runlane.scanning.tools.exclusions import ExclusionKind
+from api.schemas import NetworkRef, ReasonRequest, ResponseModel, ScopeField
+from runlane.scanning.tools.portlists import MAX_PORT
+from runlane_sdk.scope import Scope
 
-Value = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
+Port = Annotated[
+    Annotated[int, Field(ge=1, le=MAX_PORT)] | None,
+    Field(description="Exclude only this port of the scope's hosts, or of all hosts without a scope."),
+]
 
 
 class NewPlatformExclusion(ReasonRequest):
-    """A domain, host, network or port that no workspace may scan."""
+    """Hosts or a port that no workspace may scan. The scope can have only `hosts`."""
 
-    kind: ExclusionKind = Field(description="`domain` includes subdomains; `host` matches only the name.")
-    value: Value
+    scope: ScopeField
+    port: Port = None
 
 
-class NewExclusion(NewPlatformExclusion):
-    """A request to exclude a domain, host, network or port from scanning.
-
-    The exclusion can apply to the whole workspace, to one target or to one internal network.
-    """
-
-    target_id: UUID | None = Field(default=None, description="Apply only to this target.")
+class ExclusionOptions(ReasonRequest):
+    port: Port = None
     network: NetworkRef = Field(default=None, description="Apply only in this internal network (name or id).")
+    allow_unknown_hosts: bool = Field(
+        default=False, description="Accept hosts that no target contains, such as those of a third party."
+    )
 
-    @model_validator(mode="after")
-    def _check_single_scope(self) -> Self:
-        if self.target_id and self.network:
-            raise ValueError(
-                "An exclusion can be limited to one target or one network. Set at most one of `target_id` "
-                "and `network`."
-            )
-        return self
+
+class NewExclusion(ExclusionOptions):
+    """A request to exclude the hosts of a scope from scanning, or only one of their ports."""
+
+    scope: ScopeField
 
 
 class Exclusion(ResponseModel):
-    """A domain, host, network or port that must not be scanned."""
+    """Hosts, or one of their ports, that must not be scanned."""
 
     id: UUID
     workspace_id: UUID | None = Field(description="Null for a platform exclusion.")
-    target_id: UUID | None
+    scope: Scope
+    port: int | None
     network_id: UUID | None = Field(description="The internal network that the exclusion applies to, if any.")
-    kind: ExclusionKind
-    value: str
     reason: str | None
     created_by: str | None
     created_at: datetime

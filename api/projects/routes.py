@@ -71,7 +71,7 @@ async def update_project(
     return with_etag(response, ProjectDetail.model_validate(row))
 
 
-@router.delete("/projects/{project_id}", responses=problems(NotFound))
+@router.delete("/projects/{project_id}", responses=problems(NotFound, Conflict))
 @emits(EVENT_CATALOG.asset_group.deleted, names.project_subject, metadata=_METADATA)
 async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None

@@ -29,7 +29,7 @@ async def list_rate_limits(access: ScopedReadRuns) -> RateLimits:
 @router.put("/rate-limits", responses=problems(NotFound, Conflict))
 async def set_rate_limit(access: WritePolicies, body: NewRateLimit) -> RateLimit:
     """Limit the packets or requests per second that scans send. Running jobs keep their current limit."""
-    request = rate_limits.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
+    request = rate_limits.NewRate(access.workspace_id, body.per_second, body.scope, body.network)
     row = await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))
     return RateLimit.model_validate(row)
 

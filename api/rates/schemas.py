@@ -1,13 +1,14 @@
 """Request and response models for rate limits."""
 
 from datetime import datetime
-from typing import Annotated, Self
+from typing import Annotated
 from uuid import UUID
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
-from api.schemas import ReasonRequest, ResponseModel
+from api.schemas import NetworkRef, ReasonRequest, ResponseModel, ScopeField
 from runlane.core.rate import MAX_RATE
+from runlane_sdk.scope import Scope
 
 PerSecond = Annotated[int, Field(ge=1, le=MAX_RATE, description="Maximum packets or requests per second.")]
 
@@ -18,23 +19,14 @@ class NewPlatformRateLimit(ReasonRequest):
     per_second: PerSecond
 
 
-class NewRateLimit(NewPlatformRateLimit):
-    """A request to limit the packets or requests per second that scan jobs send in total.
+class RateLimitOptions(NewPlatformRateLimit):
+    network: NetworkRef = Field(default=None, description="Limit only this internal network (name or id).")
 
-    The limit covers the runs of one target, of one internal network, or of the whole workspace.
-    """
 
-    target_id: UUID | None = Field(default=None, description="Limit only this target.")
-    network_id: UUID | None = Field(default=None, description="Limit only this internal network.")
+class NewRateLimit(RateLimitOptions):
+    """A request to limit the packets or requests per second that the hosts of a scope receive in total."""
 
-    @model_validator(mode="after")
-    def _check_single_scope(self) -> Self:
-        if self.target_id and self.network_id:
-            raise ValueError(
-                "A rate limit can apply to one target or one network. Set at most one of `target_id` and "
-                "`network_id`."
-            )
-        return self
+    scope: ScopeField
 
 
 class RateLimit(ResponseModel):
@@ -42,7 +34,7 @@ class RateLimit(ResponseModel):
 
     id: UUID
     workspace_id: UUID | None = Field(description="Null for the platform's per-target limit.")
-    target_id: UUID | None
+    scope: Scope
     network_id: UUID | None
     per_second: int
     created_by: str | None

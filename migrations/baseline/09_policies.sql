@@ -22,25 +22,22 @@ CREATE UNIQUE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) NULL
 CREATE TABLE rates (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
+  scope jsonb NOT NULL DEFAULT '{}',
   network_id uuid,
-  target_id uuid,
   per_second integer NOT NULL CHECK (per_second BETWEEN 1 AND 1000000),
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE NULLS NOT DISTINCT (workspace_id, network_id, target_id),
-  CHECK (num_nonnulls(network_id, target_id) <= (workspace_id IS NOT NULL)::integer),
-  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+  CHECK (workspace_id IS NOT NULL OR scope = '{}' AND network_id IS NULL),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
 COMMENT ON TABLE rates IS
-  'A per-second rate limit for a target, network or workspace, or (no workspace) for every target.';
+  'A per-second rate limit that the hosts of a scope share, or (no workspace) one for every target.';
+CREATE INDEX rates_workspace ON rates (workspace_id);
 
 CREATE TABLE rate_shares (
   job_id uuid NOT NULL,
   attempt integer NOT NULL,
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  target_id uuid,
-  network_id uuid,
   per_second integer NOT NULL CHECK (per_second > 0),
   PRIMARY KEY (job_id, attempt)
 );
@@ -60,26 +57,24 @@ CREATE TABLE rate_waiters (
     ON DELETE CASCADE
 );
 COMMENT ON TABLE rate_waiters IS
-  'A step waiting for a share of the rate limit of the target, network or workspace in `key`.';
+  'A step waiting for a share of the rate limit with the ID, target or workspace in `key`.';
 COMMENT ON COLUMN rate_waiters.times_bypassed IS 'Shares granted to other steps while this one waited.';
 
 CREATE TABLE exclusions (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
-  target_id uuid,
+  scope jsonb NOT NULL DEFAULT '{}',
   network_id uuid,
-  kind text NOT NULL CHECK (kind IN ('domain', 'host', 'network', 'port')),
-  value text NOT NULL CHECK (length(value) BETWEEN 1 AND 253),
+  port integer CHECK (port BETWEEN 1 AND 65535),
   reason text,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE NULLS NOT DISTINCT (workspace_id, target_id, network_id, kind, value),
-  CHECK (num_nonnulls(target_id, network_id) <= (workspace_id IS NOT NULL)::integer),
-  CHECK (kind <> 'network' OR pg_input_is_valid(value, 'cidr')),
-  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+  CHECK (scope <> '{}' OR port IS NOT NULL),
+  CHECK (workspace_id IS NOT NULL OR scope - 'hosts' = '{}' AND network_id IS NULL),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
-COMMENT ON TABLE exclusions IS 'A rule against scanning, for the platform, a workspace, a target or a network.';
+COMMENT ON TABLE exclusions IS 'The hosts of a scope, or one of their ports, that a workspace or the platform never scans.';
+CREATE INDEX exclusions_workspace ON exclusions (workspace_id);
 
 CREATE FUNCTION runlane_effective_address(place inet) RETURNS inet LANGUAGE sql IMMUTABLE PARALLEL SAFE
 RETURN CASE
@@ -99,11 +94,44 @@ RETURN CASE WHEN pg_input_is_valid(place, 'inet')
   ELSE false END;
 COMMENT ON FUNCTION runlane_is_in_network IS 'Check that a text is an address or network fully contained in a network.';
 
+-- The targets, tags and projects that select a job's host or address, each as a scope such as {"tags": ["shop"]}.
+CREATE FUNCTION runlane_job_entries(workspace uuid, network uuid, spec jsonb) RETURNS jsonb[]
+LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+DECLARE
+  host text := spec ->> 'host';
+  address text := coalesce(spec ->> 'address', host);
+  root text := coalesce(network::text, '');
+  paths text[] := ARRAY[runlane_path(network, host)];
+BEGIN
+  -- An address takes a lookup per prefix, which is wasted in a network without address targets.
+  IF address <> host AND (
+    SELECT path FROM targets WHERE workspace_id = workspace AND path >= root || ':' ORDER BY path LIMIT 1
+  ) ^@ (root || ':') THEN
+    paths := paths || runlane_path(network, address);
+  END IF;
+  RETURN ARRAY(
+    WITH owners AS (
+      SELECT t.* FROM unnest(runlane_path_prefixes(paths[1]) || runlane_path_prefixes(paths[2])) AS prefix,
+        LATERAL (SELECT id, tags FROM targets WHERE workspace_id = workspace AND path = prefix OFFSET 0) t
+    )
+    SELECT jsonb_build_object('targets', ARRAY[id]) FROM owners
+    UNION ALL SELECT jsonb_build_object('tags', ARRAY[tag]) FROM owners, unnest(tags) AS tag
+    UNION ALL SELECT jsonb_build_object('projects', ARRAY[m.project_id]) FROM unnest(paths) AS wanted,
+      LATERAL (SELECT id FROM assets WHERE workspace_id = workspace AND path = wanted OFFSET 0) a,
+      LATERAL (SELECT project_id FROM project_assets WHERE workspace_id = workspace AND asset_id = a.id OFFSET 0) m
+    -- A new host becomes a member only after a delay, in which it could already be scanned.
+    UNION ALL SELECT jsonb_build_object('projects', ARRAY[r.project_id]) FROM project_scopes r
+    WHERE r.workspace_id = workspace AND CASE r.kind
+      WHEN 'domain' THEN right('.' || host, length(r.value) + 1) = '.' || r.value
+      WHEN 'cidr' THEN runlane_is_in_network(address, r.value)
+      WHEN 'target' THEN r.value IN (SELECT id::text FROM owners)
+      WHEN 'tag' THEN r.value IN (SELECT unnest(tags) FROM owners) END);
+END $$ SET plan_cache_mode = force_generic_plan;
+
 CREATE TABLE blackout_windows (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  target_id uuid,
-  tag text CHECK (length(tag) BETWEEN 1 AND 64),
+  scope jsonb NOT NULL DEFAULT '{}',
   network_id uuid,
   policy text NOT NULL DEFAULT 'finish' CHECK (policy IN ('finish', 'cancel')),
   starts_at timestamptz,
@@ -115,11 +143,9 @@ CREATE TABLE blackout_windows (
   reason text,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  CHECK (num_nonnulls(target_id, tag, network_id) <= 1),
   CHECK (starts_at < ends_at),
   CHECK (num_nonnulls(starts_at, ends_at) IN (0, 2) AND num_nonnulls(weekdays, begins, ends, time_zone) IN (0, 4)),
   CHECK ((starts_at IS NULL) <> (weekdays IS NULL)),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
 COMMENT ON COLUMN blackout_windows.policy IS 'Whether running jobs finish or are requeued.';

@@ -68,10 +68,3 @@ def containing_sql(row: str) -> str:
   SELECT found.* FROM unnest(runlane_path_prefixes({row}.path)) AS prefix, LATERAL (
     SELECT * FROM targets WHERE workspace_id = {row}.workspace_id AND path = prefix OFFSET 0) found
   OFFSET 0)"""
-
-
-def job_targets_sql(job: str) -> str:
-    """Build a subquery for the IDs of a job's target and of all others that contain its host."""
-    return f"""(SELECT {job}.target_id UNION ALL SELECT container.id
-  FROM (SELECT {job}.workspace_id, runlane_path({job}.network_id, {job}.spec ->> 'host') AS path) scanned,
-    {containing_sql("scanned")} container)"""

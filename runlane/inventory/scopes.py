@@ -14,13 +14,13 @@ from ipaddress import ip_network
 from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.hosts import normalize_host, normalize_name
 from runlane.db.connection import Connection
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
-__all__ = ["Scope", "job_in_scope_sql", "name_scope", "resolve_scope"]
+__all__ = ["Scope", "name_scope", "normalize_hosts", "require_unprotected", "resolve_scope"]
 
 MAX_PATTERNS: Final = 20
 """Wildcards and ranges per scope. Each is compared with every host."""
@@ -63,10 +63,21 @@ FROM projects WHERE workspace_id = $1 AND id = ANY ($3::uuid[])
 """
 
 
-def job_in_scope_sql(scope: str, job: str) -> str:
-    """Build a condition for whether the job with the alias `job` contacts a host of the jsonb `scope`."""
-    return f"""(runlane_in_scope({scope}, {job}.workspace_id, {job}.network_id, {job}.spec ->> 'host')
-  OR runlane_is_listed({scope} -> 'hosts', {job}.spec ->> 'address'))"""
+_PROTECTING_POLICY: Final = """
+SELECT format('%s %s', name, id) FROM (
+  SELECT 'exclusion' AS name, id, workspace_id, scope FROM exclusions
+  UNION ALL SELECT 'blackout window', id, workspace_id, scope FROM blackout_windows
+    WHERE ends_at IS NULL OR ends_at > now()
+  UNION ALL SELECT 'rate limit', id, workspace_id, scope FROM rates) policy
+WHERE workspace_id = $1 AND scope -> $2::text ? $3 LIMIT 1
+"""
+
+
+async def require_unprotected(conn: Connection, workspace_id: UUID, kind: str, key: UUID) -> None:
+    """Raise `<kind>.in_use` if deleting a `target` or `project` would lift a restriction on scanning."""
+    if policy := await conn.fetchval(_PROTECTING_POLICY, workspace_id, f"{kind}s", str(key)):
+        detail = f"The {policy} names this {kind}, and would no longer protect its hosts. Delete it first."
+        raise Conflict(detail, code=f"{kind}.in_use")
 
 
 async def resolve_scope(
@@ -82,7 +93,7 @@ async def resolve_scope(
         NotFound: `target.not_found`, `host.not_found`, `tag.not_found` or `project.not_found`.
     """
     targets = await _find_ids(conn, workspace_id, "target", map(_normalize_target, scope.targets))
-    hosts = sorted(set(map(_normalize_host, scope.hosts)))
+    hosts = normalize_hosts(scope.hosts)
     await _check_hosts(conn, workspace_id, hosts, discovered=discovered)
     tags = sorted(set(scope.tags))
     if unknown := await _find_unknown(conn, workspace_id, "tag", tags):
@@ -106,6 +117,11 @@ async def name_scope(conn: Connection, workspace_id: UUID, scope: Scope) -> Scop
 def is_pattern(host: str) -> bool:
     """Return whether an entry of `Scope.hosts` is a wildcard or a range."""
     return host.startswith("*.") or "/" in host
+
+
+def normalize_hosts(hosts: Iterable[str]) -> list[str]:
+    """Return entries of `Scope.hosts` normalized and sorted, or raise `scope.host` if one is malformed."""
+    return sorted(set(map(_normalize_host, hosts)))
 
 
 def _normalize_host(text: str) -> str:

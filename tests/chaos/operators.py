@@ -140,9 +140,9 @@ class RandomOperator:
     async def _add_blackout(self) -> None:
         """Create a temporary blackout window."""
         now = datetime.now(UTC)
-        scope = self._rng.choice([{}, {"tag": NOOP}, {"target_id": self._lab_target}])
+        scope = self._rng.choice([{}, {"tags": [NOOP]}, {"targets": [self._lab_target]}])
         window = {
-            **scope,
+            "scope": scope,
             "starts_at": (now - timedelta(minutes=1)).isoformat(),
             "ends_at": (now + timedelta(hours=1)).isoformat(),
             "policy": self._rng.choice(["cancel", "cancel", "finish"]),
@@ -150,13 +150,15 @@ class RandomOperator:
         await self._restrict_temporarily("/v1/blackouts", Request("/v1/blackouts", window))
 
     async def _rate(self) -> None:
-        rate = {"target_id": self._lab_target, "per_second": self._unique_number}
+        rate = {"scope": {"targets": [self._lab_target]}, "per_second": self._unique_number}
         await self._restrict_temporarily("/v1/rate-limits", Request("/v1/rate-limits", rate, "PUT"))
 
     async def _exclude(self) -> None:
         host = self._rng.choice(target_names(ACTED))
         excluded = Request(
-            "/v1/exclusions", {"kind": "host", "value": host}, change_signal=ChangeSignal.REASON
+            "/v1/exclusions",
+            {"scope": {"hosts": [host]}, "allow_unknown_hosts": True},
+            change_signal=ChangeSignal.REASON,
         )
         await self._restrict_temporarily("/v1/exclusions", excluded)
 

@@ -15,8 +15,11 @@ from runlane.core.errors import Refused
 from runlane.db.connection import Pool
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
+from runlane.registry.jobs.claims import ClaimResult
+from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from runlane_sdk import Scope
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.policy_claims import claim_all_hosts
 
 pytestmark = pytest.mark.integration
 
@@ -117,10 +120,46 @@ async def sql_function(site: Site, scope: Scope) -> set[str]:
         return {row["value"] for row in await conn.fetch(statement, resolved.as_json())}
 
 
+async def claim_under(site: Site, method: str, path: str, scope: Scope, **body: object) -> ClaimResult:
+    policy = await site.send(method, path, {"scope": scope.as_json(), **body})
+    claimed = await claim_all_hosts(site.pool, site.caller.workspace_id)
+    await site.send("DELETE", f"{path}/{policy['id']}")
+    return claimed
+
+
+async def blackout(site: Site, scope: Scope) -> set[str]:
+    period = {"starts_at": "2020-01-01T00:00Z", "ends_at": "2090-01-01T00:00Z"}
+    claimed = await claim_under(site, "POST", "/blackouts", scope, **period)
+    return HOSTS - {job.spec["host"] for job in claimed.jobs}
+
+
+async def exclusion(site: Site, scope: Scope) -> set[str]:
+    claimed = await claim_under(site, "POST", "/exclusions", scope)
+    skipped = HOSTS - {job.spec["host"] for job in claimed.jobs}
+    at_worker = parse_denied(tuple(read_denied(claimed.options["deny"])))
+    assert set(filter(at_worker.covers, HOSTS)) == skipped
+    return skipped
+
+
+async def port_exclusion(site: Site, scope: Scope) -> set[str]:
+    claimed = await claim_under(site, "POST", "/exclusions", scope, port=22)
+    assert (len(claimed.jobs), claimed.options["deny"]) == (len(HOSTS), [])
+    return {str(job.spec["host"]) for job in claimed.jobs if job.spec.get("deny") == [":22"]}
+
+
+async def rate_limit(site: Site, scope: Scope) -> set[str]:
+    claimed = await claim_under(site, "PUT", "/rate-limits", scope, per_second=800)
+    return {str(job.spec["host"]) for job in claimed.jobs if "rate_per_s" in job.spec}
+
+
 Feature = Callable[[Site, Scope], Awaitable[set[str]]]
 
 FEATURES: Final[list[Feature]] = [
     sql_function,
+    blackout,
+    exclusion,
+    port_exclusion,
+    rate_limit,
 ]
 
 

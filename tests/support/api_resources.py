@@ -34,7 +34,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     ),
     "slug": ("POST", "/v1/connectors", {"manifest": MANIFEST}),
     "definition_id": ("PUT", "/v1/definitions", {"definition": DEFINITION}),
-    "exclusion_id": ("POST", "/v1/exclusions", {"kind": "domain", "value": "off.test"}),
+    "exclusion_id": ("POST", "/v1/exclusions", {"port": 2222}),
     "integration_id": (
         "POST",
         "/v1/integrations",

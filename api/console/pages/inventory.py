@@ -259,7 +259,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         ],
         actions=[
             f"/inventory/hosts/{host_id}/delete",
-            None if is_excluded else with_query("/scope/exclusions/new", value=host.value),
+            None if is_excluded else with_query("/scope/exclusions/new", host=host.value),
             f"/report?host_id={host_id}",
             f"/inventory/hosts/{host_id}/rescan",
         ],

@@ -12,16 +12,15 @@ from api.console.forms import Done, Field, Form, Versioned, invalid_fields, vali
 from api.console.pages.inventory import load_host_columns
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
-from api.exclusions.schemas import Value
 from api.inventory.routes import list_hosts
 from api.inventory.schemas import InventoryQuery
 from api.projects import routes as rest
 from api.projects.schemas import NewProject, ProjectDetail, ProjectName, ProjectPatch
-from api.schemas import ReasonRequest
+from api.schemas import ReasonRequest, ShortValue
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.workspaces.api_keys import Scope
 
-_Values = Annotated[list[Value], pydantic.Field(default_factory=list, max_length=MAX_RULES)]
+_Values = Annotated[list[ShortValue], pydantic.Field(default_factory=list, max_length=MAX_RULES)]
 _RULES: Final = {
     RuleKind.DOMAIN: ("Domains", "With their subdomains."),
     RuleKind.CIDR: ("Address ranges", "Such as 192.0.2.0/24."),

@@ -10,22 +10,22 @@ import pydantic
 from fastapi import Response
 
 from api.blackouts import routes as blackouts
-from api.blackouts.schemas import Blackout, NewBlackout
+from api.blackouts.schemas import Blackout, BlackoutOptions, NewBlackout
 from api.console.components import Chips, Column, Link, Mono, Pager, Table, View
-from api.console.formatting import absolute_time, humanize, plural, with_query
-from api.console.forms import REASON, Done, Field, Form, Versioned, blame, validate
+from api.console.formatting import absolute_time, plural, with_query
+from api.console.forms import REASON, Done, Field, Form, Versioned, blame, scope_fields, validate
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.exclusions import routes as exclusions
-from api.exclusions.schemas import Exclusion, NewExclusion, Value
+from api.exclusions.schemas import Exclusion, ExclusionOptions, NewExclusion
 from api.networks import routes as networks
 from api.networks.schemas import NetworkPatch, NewNetwork
+from api.rates import routes as rates
+from api.rates.schemas import NewRateLimit, RateLimit, RateLimitOptions
 from api.schedules.schemas import ZoneName
-from api.schemas import NetworkRef, ReasonRequest, RequestModel
+from api.schemas import SCOPE_PARAMS, RequestModel, ScopeParams, ShortValue
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
-from runlane.inventory.targets.service import get_target_values
-from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.workspaces import service as workspaces
 from runlane.workspaces.api_keys import Scope
 
@@ -33,19 +33,26 @@ _CIDRS_HELP: Final = "One per line, such as 10.1.0.0/16."
 
 
 class RangeForm(RequestModel):
-    cidr: Value
+    cidr: ShortValue
 
 
 class NetworkForm(NetworkPatch, Versioned):
     pass
 
 
-class ExclusionForm(ReasonRequest):
-    value: Value
-    network: NetworkRef = None
+class ExclusionForm(ExclusionOptions, ScopeParams):
+    pass
 
 
-class WeeklyBlackoutForm(NewBlackout):
+class RateLimitForm(RateLimitOptions, ScopeParams):
+    pass
+
+
+class BlackoutForm(BlackoutOptions, ScopeParams):
+    pass
+
+
+class WeeklyBlackoutForm(BlackoutForm):
     weekdays: Annotated[list[int], pydantic.Field(max_length=7)]
     begins: time
     ends: time
@@ -103,29 +110,32 @@ async def _load_policies(context: Context) -> list[Table]:
     access = context.access
     excluded = (await exclusions.list_exclusions(access)).items
     windows = (await blackouts.list_blackouts(access)).items
-    policies: list[Exclusion | Blackout] = [*excluded, *windows]
-    target_ids = {row.target_id for row in policies if row.target_id}
-    targets = await get_target_values(access.conn, access.workspace_id, target_ids)
+    limits = (await rates.list_rate_limits(access)).items
     names = await load_networks(context)
 
-    def describe_reach(row: Exclusion | Blackout) -> str:
-        if row.target_id:
-            return targets.get(row.target_id, "A deleted target")
-        if row.network_id:
-            return f"Network {names.get(str(row.network_id), row.network_id)}"
-        if isinstance(row, Exclusion):
-            return "All targets" if row.workspace_id else "All workspaces"
-        return f"Tag {row.tag}" if row.tag else "All targets"
+    def describe_hosts(row: Exclusion | Blackout | RateLimit) -> str:
+        if not isinstance(row, Blackout) and not row.workspace_id:
+            return (
+                "each target in all workspaces"
+                if isinstance(row, RateLimit)
+                else f"{row.scope} in all workspaces"
+            )
+        network = (
+            f" in the network {names.get(str(row.network_id), row.network_id)}" if row.network_id else ""
+        )
+        return f"{row.scope}{network}"
 
-    common = [
-        Column("Applies to", describe_reach, "s"),
-        Column("Reason", "reason"),
-        Column("Added by", "created_by", "s"),
-    ]
+    hosts, reason = Column("Applies to", describe_hosts), Column("Reason", "reason")
+    author = Column("Added by", "created_by", "s")
     return [
         Table(
             excluded,
-            [Column("Excluded", lambda row: f"{humanize(row.kind)} {row.value}"), *common],
+            [
+                Column("Excluded", lambda row: f"Port {row.port}" if row.port else "All ports"),
+                hosts,
+                reason,
+                author,
+            ],
             title="Exclusions",
             note="Never scanned, even if a target covers them.",
             empty="Nothing is excluded.",
@@ -135,7 +145,7 @@ async def _load_policies(context: Context) -> list[Table]:
         ),
         Table(
             windows,
-            [Column("Period", _describe_period), *common],
+            [Column("Period", _describe_period), hosts, reason, author],
             title="Blackouts",
             note="Periods in which no scan job starts.",
             empty="Runs may start at any time.",
@@ -143,7 +153,21 @@ async def _load_policies(context: Context) -> list[Table]:
             actions=lambda row: [f"/scope/blackouts/{row.id}/delete"],
             wrap=True,
         ),
+        Table(
+            limits,
+            [Column("Limit", lambda row: f"{row.per_second} per second"), hosts, author],
+            title="Rate limits",
+            note="The packets or requests that the hosts receive in total.",
+            empty="No rate limits.",
+            buttons=["/scope/rates/new"],
+            actions=lambda row: [f"/scope/rates/{row.id}/delete"] if row.workspace_id else [],
+            wrap=True,
+        ),
     ]
+
+
+def _to_request(form: ScopeParams, *omitted: str) -> dict[str, object]:
+    return form.model_dump(exclude={*SCOPE_PARAMS, *omitted}) | {"scope": form.scope}
 
 
 def _describe_period(window: Blackout) -> str:
@@ -228,19 +252,13 @@ async def delete_network(context: Context, network_id: UUID) -> Form:
 @action("/scope/exclusions/new", Scope.POLICIES_WRITE, "Exclude")
 async def create_exclusion(context: Context) -> Form:
     async def submit(body: ExclusionForm) -> Done:
-        parsed = infer_exclusion(body.value)
-        request = NewExclusion(kind=parsed.kind, value=parsed.value, network=body.network, reason=body.reason)
-        created = await exclusions.create_exclusion(context.access, request)
-        return Done(
-            f"Excluded {body.value}." + (f" Stopped {plural(created.jobs, 'job')}." if created.jobs else "")
-        )
+        created = await exclusions.create_exclusion(context.access, validate(NewExclusion, _to_request(body)))
+        return Done("Exclusion added." + (f" Stopped {plural(created.jobs, 'job')}." if created.jobs else ""))
 
     fields = [
-        Field(
-            "value",
-            "Host, domain, range or port",
-            "Such as admin.example.com, *.example.com, 192.0.2.0/24 or :22.",
-        ),
+        *scope_fields(),
+        Field("port", "Only the port", "Of the selected hosts, or of all hosts if none is selected."),
+        Field("allow_unknown_hosts"),
         await load_network_field(context, "Exclude it only in this network."),
         REASON,
     ]
@@ -251,8 +269,9 @@ async def create_exclusion(context: Context) -> Form:
 async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
     rows = {row.id: row for row in (await exclusions.list_exclusions(context.access)).items}
     exclusion = require_found(rows.get(exclusion_id), "exclusion", exclusion_id)
+    port = f"port {exclusion.port} of " if exclusion.port else ""
     return Form(
-        f"Allow scanning the {exclusion.kind} {exclusion.value} again?",
+        f"Allow scanning {port}{exclusion.scope} again?",
         lambda body: exclusions.delete_exclusion(context.access, exclusion_id, body.reason),
         "Exclusion removed.",
     )
@@ -260,7 +279,7 @@ async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
 
 async def _load_blackout_fields(context: Context) -> list[Field]:
     return [
-        Field("tag", "Only targets with the tag", ""),
+        *scope_fields(),
         await load_network_field(context, "Cover only this network."),
         Field("policy", "Running jobs"),
         REASON,
@@ -271,9 +290,9 @@ async def _load_blackout_fields(context: Context) -> list[Field]:
 async def create_blackout(context: Context) -> Form:
     return Form(
         "Jobs that are due in this period wait until it ends.",
-        partial(blackouts.create_blackout, context.access),
+        lambda body: blackouts.create_blackout(context.access, validate(NewBlackout, _to_request(body))),
         "Blackout added.",
-        model=NewBlackout,
+        model=BlackoutForm,
         fields=[
             Field("starts_at", is_required=True),
             Field("ends_at", is_required=True),
@@ -294,7 +313,7 @@ async def create_weekly_blackout(context: Context) -> Form:
 
     async def submit(body: WeeklyBlackoutForm) -> None:
         names = {field.name for field in period}
-        request = body.model_dump(exclude=names) | {"weekly": body.model_dump(include=names)}
+        request = _to_request(body, *names) | {"weekly": body.model_dump(include=names)}
         await blackouts.create_blackout(context.access, validate(NewBlackout, request))
 
     text = "Jobs that are due in these hours wait until they end."
@@ -310,4 +329,27 @@ async def delete_blackout(context: Context, window_id: UUID) -> Form:
         f"Remove the blackout {_describe_period(window)}? The jobs that wait for it start now.",
         lambda body: blackouts.delete_blackout(context.access, window_id, body.reason),
         "Blackout removed.",
+    )
+
+
+@action("/scope/rates/new", Scope.POLICIES_WRITE, "Set rate limit")
+async def set_rate_limit(context: Context) -> Form:
+    network = await load_network_field(context, "Limit only this network.")
+    return Form(
+        "The selected hosts, or all hosts, share this limit. It replaces one for the same selection.",
+        lambda body: rates.set_rate_limit(context.access, validate(NewRateLimit, _to_request(body))),
+        "Rate limit set.",
+        model=RateLimitForm,
+        fields=[Field("per_second"), *scope_fields(), network, REASON],
+    )
+
+
+@action("/scope/rates/{rate_id:uuid}/delete", Scope.POLICIES_WRITE, "Remove", "danger")
+async def delete_rate_limit(context: Context, rate_id: UUID) -> Form:
+    rows = {row.id: row for row in (await rates.list_rate_limits(context.access)).items}
+    limit = require_found(rows.get(rate_id), "rate", rate_id)
+    return Form(
+        f"Remove the limit of {limit.per_second} per second for {limit.scope}?",
+        lambda body: rates.delete_rate_limit(context.access, rate_id, body.reason),
+        "Rate limit removed.",
     )

@@ -5,21 +5,18 @@ from typing import Annotated
 import typer
 
 from runlane.cli.client import Json, open_client
-from runlane.cli.options import InNetwork, JsonFlag, Reason
+from runlane.cli.options import InNetwork, JsonFlag, Reason, with_scope
 from runlane.cli.output import Column, print_all, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Manage time windows in which jobs must not start.")
 
 COLUMNS = (
-    Column("ID", "id"), Column("TARGET", "target_id"), Column("TAG", "tag"),
-    Column("NETWORK", "network_id"),
+    Column("ID", "id"), Column("SCOPE", "scope"), Column("NETWORK", "network_id"),
     Column("POLICY", "policy"), Column("FROM", "starts_at"), Column("TO", "ends_at"),
     Column("DAYS", "weekdays"), Column("BEGINS", "begins"), Column("ENDS", "ends"),
     Column("ZONE", "time_zone"), Column("BY", "created_by"), Column("REASON", "reason"),
 )  # fmt: skip
 
-Target = Annotated[str | None, typer.Option("--target", help="Apply only to this target (value or ID).")]
-Tag = Annotated[str | None, typer.Option("--tag", help="Apply only to targets with this tag.")]
 Cancel = Annotated[bool, typer.Option("--cancel", help="Stop running jobs and retry them after the window.")]
 
 
@@ -30,11 +27,11 @@ def list_blackouts(as_json: JsonFlag = False) -> None:
 
 
 @app.command("once")
+@with_scope
 def once(
     starts_at: Annotated[str, typer.Argument(help="Start time, such as 2026-12-24T18:00:00Z.")],
     ends_at: Annotated[str, typer.Argument(help="End time (ISO 8601).")],
-    target: Target = None,
-    tag: Tag = None,
+    scope: Json,
     in_network: InNetwork = None,
     cancel: Cancel = False,
     reason: Reason = None,
@@ -42,10 +39,11 @@ def once(
 ) -> None:
     """Create a one-time blackout window."""
     when: Json = {"starts_at": starts_at, "ends_at": ends_at, "reason": reason}
-    _create(when | _scope(target, tag, in_network), cancel, as_json)
+    _create(when | {"scope": scope, "network": in_network}, cancel, as_json)
 
 
 @app.command("weekly")
+@with_scope
 def weekly(
     days: Annotated[str, typer.Argument(help="Weekdays, such as 1,2,3 (1 is Monday).")],
     begins: Annotated[str, typer.Argument(help="Start time, such as 22:00.")],
@@ -55,9 +53,8 @@ def weekly(
             help="End time. If it is not later than the start time, the window ends on the next day."
         ),
     ],
+    scope: Json,
     zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
-    target: Target = None,
-    tag: Tag = None,
     in_network: InNetwork = None,
     cancel: Cancel = False,
     reason: Reason = None,
@@ -65,7 +62,7 @@ def weekly(
 ) -> None:
     """Create a weekly blackout window."""
     window: Json = {"weekdays": days.split(","), "begins": begins, "ends": ends, "time_zone": zone}
-    _create({"weekly": window, "reason": reason} | _scope(target, tag, in_network), cancel, as_json)
+    _create({"weekly": window, "reason": reason, "scope": scope, "network": in_network}, cancel, as_json)
 
 
 @app.command("delete")
@@ -78,13 +75,7 @@ def delete(
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)
 
 
-def _scope(target: str | None, tag: str | None, in_network: str | None) -> Json:
-    return {"target_id": target, "tag": tag, "network": in_network}
-
-
 def _create(body: Json, cancel: bool, as_json: bool) -> None:
     with open_client() as client:
-        if body["target_id"] is not None:
-            body["target_id"] = client.resolve_target(str(body["target_id"]))
         result = client.post("/v1/blackouts", body | {"policy": "cancel" if cancel else "finish"})
     print_result(result, f"Created blackout window {result['id']}.", as_json=as_json)

@@ -6,18 +6,15 @@ import typer
 
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, PlatformFlag, Reason
+from runlane.cli.options import InNetwork, JsonFlag, PlatformFlag, Reason, with_scope
 from runlane.cli.output import Column, ScopedCollection, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Limit scan traffic per target, network or workspace.")
+app = typer.Typer(no_args_is_help=True, help="Limit the traffic that scans send.")
 
 COLLECTION = ScopedCollection("rate-limits", (
-    Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("TARGET", "target_id"),
+    Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("SCOPE", "scope"),
     Column("NETWORK", "network_id"), Column("PER SECOND", "per_second"), Column("BY", "created_by"),
 ))  # fmt: skip
-
-Target = Annotated[str | None, typer.Option("--target", help="Target value, ID, ID suffix or @last.")]
-Network = Annotated[str | None, typer.Option("--network", help="Internal network, by name or ID.")]
 
 
 @app.command("list")
@@ -27,26 +24,25 @@ def list_rates(platform: PlatformFlag = False, as_json: JsonFlag = False) -> Non
 
 
 @app.command("set")
+@with_scope
 def put(
     per_second: Annotated[int, typer.Argument(min=1, help="Packets or requests per second.")],
-    target: Target = None,
-    network: Network = None,
+    scope: Json,
+    in_network: InNetwork = None,
     platform: PlatformFlag = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Limit how many packets or requests scans may send per second.
+    """Limit how many packets or requests per second the selected hosts receive in total.
 
     With --platform, every target in every workspace gets its own limit of this size.
     """
-    if platform and (target or network):
-        raise CommandError("--platform cannot be combined with --target or --network.", ExitCode.USAGE)
+    if platform and (scope or in_network):
+        raise CommandError("--platform cannot be combined with a scope or --in-network.", ExitCode.USAGE)
     body: Json = {"per_second": per_second, "reason": reason}
+    if not platform:
+        body |= {"scope": scope, "network": in_network}
     with open_client() as client:
-        if target:
-            body["target_id"] = client.resolve_target(target)
-        if network:
-            body["network_id"] = client.resolve_name("/v1/networks", network)
         result = client.put(COLLECTION.path(platform), body)
     print_result(result, f"Set rate limit {result['id']}.", as_json=as_json)
 

@@ -1,7 +1,7 @@
 """Tables for restrictions on scanning: pauses, rate limits, exclusions and blackout windows."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -13,7 +13,6 @@ from runlane.db.tables.base import (
     step_fk,
     table,
     tenant_fk,
-    unique,
     uuid_pk,
     workspace_id,
 )
@@ -41,19 +40,18 @@ pauses = table(
     ),
 )
 
-# A per-second rate limit for a target, network or workspace, or (no workspace) for every target.
+# A per-second rate limit that the hosts of a scope share, or (no workspace) one for every target.
 rates = table(
     "rates",
     uuid_pk(),
     workspace_id(optional=True),
+    required("scope", JSONB, default="'{}'"),
     nullable("network_id", sa.Uuid),
-    nullable("target_id", sa.Uuid),
     required("per_second", sa.Integer),
     nullable("created_by", sa.Text),
     created_at(),
-    unique("workspace_id", "network_id", "target_id", nulls_equal=True),
+    index("rates_workspace", "workspace_id"),
     tenant_fk("network_id", "internal_networks"),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
 )
 
 # The rate granted to a job attempt, counted while the attempt is in progress.
@@ -62,14 +60,12 @@ rate_shares = table(
     required("job_id", sa.Uuid),
     required("attempt", sa.Integer),
     workspace_id(),
-    nullable("target_id", sa.Uuid),
-    nullable("network_id", sa.Uuid),
     required("per_second", sa.Integer),
     sa.PrimaryKeyConstraint("job_id", "attempt"),
     index("rate_shares_workspace", "workspace_id"),
 )
 
-# A step waiting for a share of the rate limit of the target, network or workspace in `key`.
+# A step waiting for a share of the rate limit with the ID, target or workspace in `key`.
 rate_waiters = table(
     "rate_waiters",
     workspace_id(),
@@ -84,21 +80,19 @@ rate_waiters = table(
     step_fk("step_id"),
 )
 
-# A rule against scanning, for the platform, a workspace, a target or a network.
+# The hosts of a scope, or one of their ports, that a workspace or the platform never scans.
 exclusions = table(
     "exclusions",
     uuid_pk(),
     workspace_id(optional=True),
-    nullable("target_id", sa.Uuid),
+    required("scope", JSONB, default="'{}'"),
     nullable("network_id", sa.Uuid),
-    required("kind", sa.Text),
-    required("value", sa.Text),
+    nullable("port", sa.Integer),
     nullable("reason", sa.Text),
     nullable("created_by", sa.Text),
     created_at(),
-    unique("workspace_id", "target_id", "network_id", "kind", "value", nulls_equal=True),
+    index("exclusions_workspace", "workspace_id"),
     tenant_fk("network_id", "internal_networks"),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
 )
 
 # A one-off or weekly period without scans.
@@ -106,8 +100,7 @@ blackout_windows = table(
     "blackout_windows",
     uuid_pk(),
     workspace_id(),
-    nullable("target_id", sa.Uuid),
-    nullable("tag", sa.Text),
+    required("scope", JSONB, default="'{}'"),
     nullable("network_id", sa.Uuid),
     required("policy", sa.Text, default="'finish'"),  # Whether running jobs finish or are requeued.
     nullable("starts_at", Timestamp),
@@ -119,6 +112,5 @@ blackout_windows = table(
     nullable("reason", sa.Text),
     nullable("created_by", sa.Text),
     created_at(),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
     tenant_fk("network_id", "internal_networks"),
 )

@@ -30,6 +30,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import assets, pending_triggers, project_assets, project_scopes, projects
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
+from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets
 
 QUOTA: Final = Quota("project", projects, 50)
@@ -132,8 +133,12 @@ async def delete_project(
     """Delete a project, but keep its assets and runs.
 
     Scans that the project has triggered but that have not started yet are discarded.
+
+    Raises:
+        Conflict: `project.in_use`, an exclusion, blackout window or rate limit names it.
     """
     project = await _fetch_project(conn, workspace_id, project_id, lock=True)
+    await require_unprotected(conn, workspace_id, "project", project_id)
     project = await _save_next_version(conn, project, deleted_at=query.clock_timestamp())
     deleted = await _load_details(conn, project)
     for table in (project_scopes, project_assets, pending_triggers):

@@ -22,10 +22,12 @@ from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
+from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
 from runlane.inventory.targets.selection import (
@@ -334,6 +336,13 @@ async def set_network(
     await overlaps.request_recount(conn, [(workspace_id, target.id)])
 
 
+_OVERLAPS_ANOTHER: Final = f"""
+SELECT EXISTS (SELECT FROM {containing_sql("t")} o WHERE o.id <> t.id)
+    OR EXISTS (SELECT FROM {contained_sql("t", "targets")} o WHERE o.id <> t.id)
+FROM targets t WHERE t.id = $1
+"""  # noqa: S608
+
+
 async def delete_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
 ) -> TargetRow:
@@ -343,11 +352,14 @@ async def delete_target(
 
     Raises:
         NotFound: `target.not_found`.
-        Conflict: `target.busy`, an unfinished run includes the target.
+        Conflict: `target.busy`, an unfinished run includes the target. `target.in_use`, a policy names it and
+            another target would go on scanning its hosts.
     """
     await overlaps.lock_for_removal(conn, workspace_id, target_id)
     await lock_idle_target(conn, workspace_id, target_id)
     target = await get_target(conn, workspace_id, target_id)
+    if await conn.fetchval(_OVERLAPS_ANOTHER, target_id):
+        await require_unprotected(conn, workspace_id, "target", target_id)
     if await overlaps.hand_over_assets(conn, workspace_id, target_id):
         # Events that are still on their way name this target, which will no longer overlap any other.
         await overlaps.request_recount(conn, [(workspace_id, target_id)])

@@ -57,7 +57,8 @@ time, so that the job that crashes workers is identified and the others finish.
 
 _ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}
     AND dispatch_id IS NULL AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
-    AND (target_id = ANY($5::uuid[]) OR network_id = ANY($5) OR run_id = ANY($5)) IS NOT TRUE"""
+    AND (target_id = ANY($5::uuid[]) OR run_id = ANY($5) OR cardinality($5) > 0 AND EXISTS (
+           SELECT FROM rates r WHERE r.id = ANY($5) AND {rate_limits.covers_sql("jobs")})) IS NOT TRUE"""
 
 _COUNT_DUE = f"""
 SELECT count(*) FROM (
@@ -68,23 +69,29 @@ SELECT count(*) FROM (
 ) due
 """
 
-_SELECT_DUE = f"""
-SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, run_id, target_id, network_id FROM jobs
+
+def _select_due_sql(keys: str) -> str:
+    return f"""
+SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, run_id, target_id, {keys} AS keys FROM jobs
 WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT $6
 FOR UPDATE SKIP LOCKED
 """
 
+
+_SELECT_DUE = _select_due_sql("NULL")
+_SELECT_DUE_WITH_KEYS = _select_due_sql(rate_limits.keys_sql("jobs"))
+
 # Which of the exhausted rate limits ($6) block the step's first jobs.
 _BLOCKING_RATES = f"""
 SELECT DISTINCT k.key FROM (
-  SELECT target_id, network_id FROM jobs
+  SELECT {rate_limits.keys_sql("jobs")} AS keys FROM jobs
   WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
   ORDER BY priority, created_at, id
   LIMIT {HEAD_JOBS}
 ) head
-CROSS JOIN LATERAL (VALUES (head.target_id), (head.network_id), ($7::uuid)) AS k (key)
+CROSS JOIN unnest(head.keys) AS k (key)
 WHERE k.key = ANY($6::uuid[])
 """
 
@@ -230,7 +237,7 @@ class BatchSelector:
         self._toolset: str = step["toolset"]
         self._routes = Routes(call.workspace_id, self._toolset, {})
         self._zones: list[UUID] = []
-        self._exhausted: list[UUID] = []  # Targets, networks or the workspace that are at their rate limit.
+        self._exhausted: list[UUID] = []  # The keys of the rate limits that are used up.
         self._due = 0  # A capped count of the due jobs.
         self._recheck_s: float | None = None  # Set if due jobs are waiting for capacity.
 
@@ -322,7 +329,7 @@ class BatchSelector:
     async def _register_rate_waiter(self) -> None:
         """Add the step to the waiting list of each rate limit that blocks its next jobs."""
         workspace_id, step = self._call.workspace_id, (self._call.run_id, self._step_id)
-        args = (*self._filter_args[:-1], (), self._exhausted, workspace_id)  # Without the rate limit filter.
+        args = (*self._filter_args[:-1], (), self._exhausted)  # Without the rate limit filter.
         rows = await self._conn.fetch(_BLOCKING_RATES, *args) if self._exhausted else []
         await wait_for_rates(self._conn, workspace_id, step, [row["key"] for row in rows])
 
@@ -336,8 +343,13 @@ class BatchSelector:
             size = max_size if due == count_limit else batch_size(due, slots, max_size, min_size)
             if rates is not None and runs_sequentially(step["tool_id"]):
                 size = 1
-            rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, capacity * size) if due else []
+            statement = _SELECT_DUE if rates is None else _SELECT_DUE_WITH_KEYS
+            rows = await self._conn.fetch(statement, *self._filter_args, capacity * size) if due else []
         fitting = rows if rates is None else rates.select_fitting(rows)
+        if (
+            len(fitting) < len(rows) == due
+        ):  # The remaining jobs all wait, so results must free their shares at once.
+            self._recheck_s = rate_limits.RECHECK_S
         batches = list(_group_jobs(fitting, size))[:capacity]
         if step["has_suspects"] and len(batches) < capacity:
             batches += await self._select_suspect()
@@ -404,7 +416,7 @@ class BatchSelector:
         - `$1`, `$2`: the run id and step id.
         - `$3`: true if no worker is online, which turns off the filter on `$4`.
         - `$4`: the ids of the networks that the online workers serve. Jobs in other networks are left out.
-        - `$5`: the targets, networks and runs whose rate limit is used up. Their jobs are left out.
+        - `$5`: the keys of the rate limits that are used up. Their jobs are left out.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 

@@ -9,8 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import job_targets_sql
-from runlane.registry.policies import exclusions
+from runlane.registry.policies import coverage, exclusions
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import PORTS_PER_JOB
 
@@ -26,19 +25,16 @@ _MAX_ALIAS_LINKS: Final = 8
 
 # A job obeys only its own host's policies, and an excluded name must neither block nor receive a scan.
 _RESTRICTIONS: Final = f"""
-WITH restricted AS (
-  SELECT target_id FROM exclusions WHERE workspace_id = $1
-  UNION SELECT target_id FROM rates WHERE workspace_id = $1
-  UNION SELECT target_id FROM blackout_windows WHERE workspace_id = $1
-  UNION SELECT t.id FROM blackout_windows w, LATERAL (
-    SELECT id FROM targets t
-    WHERE t.workspace_id = $1 AND t.tags @> ARRAY[w.tag] OFFSET 0) t
-  WHERE w.workspace_id = $1 AND w.tag IS NOT NULL
+WITH policies AS MATERIALIZED (
+  SELECT * FROM (
+    SELECT id, scope, network_id FROM exclusions WHERE workspace_id = $1 OR workspace_id IS NULL
+    UNION ALL SELECT id, scope, network_id FROM rates WHERE workspace_id = $1
+    UNION ALL SELECT id, scope, network_id FROM blackout_windows WHERE workspace_id = $1) p
+  WHERE scope <> '{{}}'
 )
 SELECT CASE WHEN {exclusions.is_excluded_sql("j")} THEN j.asset_id::text
-            WHEN EXISTS (SELECT FROM restricted WHERE target_id IS NOT NULL) THEN (
-              SELECT string_agg(target_id::text, ' ' ORDER BY target_id) FROM {job_targets_sql("j")} t
-              WHERE target_id IN (SELECT target_id FROM restricted)) END
+            ELSE (SELECT string_agg(p.id::text, ' ' ORDER BY p.id) FROM policies p
+                  WHERE {coverage.covers_sql("j", "p.scope", "p.network_id")}) END
 FROM (SELECT $1::uuid AS workspace_id, $2::uuid AS run_id, *
       FROM unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::jsonb[])
         WITH ORDINALITY AS u (asset_id, target_id, network_id, spec, position)) j

@@ -44,8 +44,8 @@ JOIN dispatches d ON d.run_id = h.id AND d.closed_at IS NULL
 JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.RELEASE, "j")}
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL
 JOIN tools t ON t.id = j.tool_id
-WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers_sql("j", first=2)}
-LIMIT $5
+WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers_sql("j")}
+LIMIT $4
 """
 
 _JOBS_IN_BATCHES: Final = f"""
@@ -106,7 +106,7 @@ async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
 
 
 async def _preempt_window(conn: Connection, workspace_id: UUID, window: OpenWindow, limit: int) -> int:
-    rows = await conn.fetch(_RUNNING, workspace_id, *window.scope, limit)
+    rows = await conn.fetch(_RUNNING, workspace_id, *window.coverage, limit)
     if not rows:
         return 0
     due: dict[UUID, datetime | None] = {row["id"]: window.until for row in rows}

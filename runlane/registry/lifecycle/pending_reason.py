@@ -31,7 +31,7 @@ class PendingReason(StrEnum):
     BLACKOUT = "blackout"
     BACK_OFF = "back_off"
     TOOLSET_PAUSED = "toolset_paused"
-    RATE = "rate"  # the rate limit of its target, network or workspace is fully allocated
+    RATE = "rate"  # a rate limit that covers it is fully allocated
     NO_WORKER = "no_worker"
     FAIR_SHARE = "fair_share"  # the workspace has used its share of the shared workers
     SUSPECT = "suspect"  # it may have crashed workers, and such jobs run one at a time

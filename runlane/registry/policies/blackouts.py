@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Blackout windows: periods in which a workspace, target, tag or internal network is not scanned.
+"""Blackout windows: periods in which the hosts of a scope are not scanned.
 
 Each job is checked before it is sent to a worker, and again when the worker claims it. If a window applies,
 the job is postponed until the window ends. For jobs that are already running when a window begins, see
@@ -7,7 +7,7 @@ the job is postponed until the window ends. For jobs that are already running wh
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, time
 from typing import Final
 from uuid import UUID
@@ -17,14 +17,13 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Invalid
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import job_targets_sql
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import blackout_windows, job_histories, targets
-from runlane.inventory.targets.networks import pin_network
+from runlane.db.tables import blackout_windows, job_histories
+from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
+from runlane.registry.policies import coverage
 from runlane.registry.policies.blackout_windows import (
     BlackoutPolicy,
     OneOffPeriod,
@@ -38,27 +37,20 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewWindow:
-    """A request to create a blackout window.
-
-    If no target, tag or network is given, it covers the whole workspace. Networks are given by name or id.
-    """
+    """A request to create a blackout window. Without a scope and a network, it covers the whole workspace."""
 
     workspace_id: UUID
     period: WeeklyPeriod | OneOffPeriod
-    target_id: UUID | None = None
-    tag: str | None = None
+    scope: Scope = field(default_factory=Scope)
     policy: BlackoutPolicy = BlackoutPolicy.FINISH
     network: str | None = None
+    """The name or ID of the internal network that the window is confined to."""
 
 
 @dataclass(frozen=True, slots=True)
-class BlackoutRow:
+class BlackoutRow(coverage.PolicyRow):
     """A stored blackout window, which either occurs once or repeats weekly."""
 
-    id: UUID
-    target_id: UUID | None
-    tag: str | None
-    network_id: UUID | None
     policy: BlackoutPolicy
     starts_at: datetime | None
     ends_at: datetime | None
@@ -76,19 +68,10 @@ class OpenWindow:
     """A blackout window that is in effect now."""
 
     until: datetime
-    target_id: UUID | None
-    tag: str | None
-    network_id: UUID | None
+    coverage: tuple[object, UUID | None]
+    """The stored scope and the network ID, as the parameters of `covers_sql`."""
     policy: BlackoutPolicy
     reason: str | None
-
-    @property
-    def scope(self) -> tuple[UUID | None, str | None, UUID | None]:
-        """The `(target id, tag, network id)` to which this blackout window applies.
-
-        All three are None if it applies to the whole workspace.
-        """
-        return self.target_id, self.tag, self.network_id
 
     @property
     def text(self) -> str:
@@ -103,23 +86,13 @@ _LIST: Final = select(blackout_windows).filter_by(workspace_id=bindparam("worksp
 _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 
 
-def covers_sql(job: str, *, first: int) -> str:
-    """Build a SQL condition for whether a blackout window applies to a job.
-
-    `job` is the alias of the jobs table. The query must pass the window's target, tag and network as
-    three consecutive parameters. For example, with `first=3` they are `$3` to `$5`.
-    """
-    target, tag, network = (f"${first + number}" for number in range(3))
-    return f"""(num_nonnulls({target}::uuid, {tag}::text, {network}::uuid) = 0
-  OR {job}.network_id = {network}
-  OR {network}::uuid IS NULL AND EXISTS (
-    SELECT FROM targets t
-    WHERE t.workspace_id = {job}.workspace_id AND t.id = ANY (ARRAY{job_targets_sql(job)})
-      AND (t.id = {target} OR t.tags @> ARRAY[{tag}::text])))"""
+def covers_sql(job: str) -> str:
+    """Build a SQL condition for whether the window whose coverage is in `$2` and `$3` applies to a job."""
+    return coverage.covers_sql(job, "$2::jsonb", "$3::uuid")
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
-_COVERED: Final = covers_sql("jobs", first=2)
+_COVERED: Final = covers_sql("jobs")
 
 
 def _defer_sql(condition: str) -> str:
@@ -132,17 +105,17 @@ WHERE id = ANY(ARRAY(
 """
 
 
-_DEFER_STEP: Final = _defer_sql("run_id = $5 AND step_id = $6 AND dispatch_id IS NULL")
-_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $5")
+_DEFER_STEP: Final = _defer_sql("run_id = $4 AND step_id = $5 AND dispatch_id IS NULL")
+_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $4")
 
 # Ordered to use `jobs_dispatchable`; otherwise the planner scans finished jobs.
 _IS_DEFERRED: Final = f"""
 SELECT (SELECT id FROM jobs
-        WHERE run_id = $5 AND step_id = $6 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
+        WHERE run_id = $4 AND step_id = $5 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
         ORDER BY priority, created_at, id LIMIT 1) IS NOT NULL
 """
 
-# Also releases jobs whose target has since lost the tag. A job that another window covers
+# Also releases jobs whose host has since left the scope. A job that another window covers
 # until the same time is deferred again at its next dispatch.
 _RELEASE: Final = f"""
 UPDATE jobs SET due_at = clock_timestamp()
@@ -155,29 +128,23 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
 
     Raises:
         Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;
-            `blackout.time_zone`; `blackout.scope` if more than one scope is set.
-        NotFound: `target.not_found`, `network.not_found`.
+            `blackout.time_zone`.
+        NotFound: The errors of `resolve_coverage`.
         Conflict: `blackout.too_many`.
     """
-    workspace_id, target_id = request.workspace_id, request.target_id
+    workspace_id = request.workspace_id
     check_window(request.period)
-    if sum(scope is not None for scope in (target_id, request.tag, request.network)) > 1:
-        detail = "Set at most one of `target_id`, `tag` and `network`."
-        raise Invalid(detail, code="blackout.scope", fields={"target_id": detail})
-    network_id = None if request.network is None else await pin_network(conn, workspace_id, request.network)
-    if target_id:
-        target = select(targets.c.id).filter_by(workspace_id=workspace_id, id=target_id, deleted_at=None)
-        require_found(await query.fetch_value(conn, target), "target", target_id)
+    scope, network_id = await coverage.resolve_coverage(conn, workspace_id, request.scope, request.network)
     await QUOTA.reserve(conn, workspace_id)
     statement = (
         insert(blackout_windows)
-        .values(workspace_id=workspace_id, target_id=target_id, network_id=network_id, tag=request.tag)
+        .values(workspace_id=workspace_id, scope=scope.as_json(), network_id=network_id)
         .values(policy=request.policy, **asdict(request.period))
         .values(reason=audit.clean_reason, created_by=audit.name)
     )
     window = await query.fetch_one(conn, statement.returning(blackout_windows), BlackoutRow)
     await _announce_change(conn, workspace_id, window.id, audit, AuditAction.BLACKOUT)
-    return window
+    return await coverage.with_names(conn, window)
 
 
 async def delete_window(
@@ -195,11 +162,12 @@ async def delete_window(
     await _announce_change(conn, workspace_id, window_id, audit, AuditAction.BLACKOUT_REMOVE)
     if until is not None:
         await conn.execute(_RELEASE, until, workspace_id)
-    return query.to_row(row, BlackoutRow)
+    return await coverage.with_names(conn, query.to_row(row, BlackoutRow))
 
 
 async def list_windows(conn: Connection, workspace_id: UUID) -> list[BlackoutRow]:
-    return await query.fetch_all(conn, _LIST, BlackoutRow, workspace=workspace_id)
+    rows = await query.fetch_all(conn, _LIST, BlackoutRow, workspace=workspace_id)
+    return [await coverage.with_names(conn, row) for row in rows]
 
 
 async def list_open_windows(
@@ -217,8 +185,8 @@ async def list_open_windows(
     windows = []
     for row in rows:
         if until := open_until(_to_period(row), now):
-            scope = (row["target_id"], row["tag"], row["network_id"])
-            windows.append(OpenWindow(until, *scope, BlackoutPolicy(row["policy"]), row["reason"]))
+            covered = (row["scope"], row["network_id"])
+            windows.append(OpenWindow(until, covered, BlackoutPolicy(row["policy"]), row["reason"]))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 
@@ -230,7 +198,7 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
     # Uses the index jobs_live.
     reasons = []
     for window in await list_open_windows(conn, workspace_id, lock=True):
-        args = (window.until, *window.scope, run_id, step_id)
+        args = (window.until, *window.coverage, run_id, step_id)
         await conn.execute(_DEFER_STEP, *args)
         if await conn.fetchval(_IS_DEFERRED, *args):
             reasons.append(window.text)
@@ -244,7 +212,7 @@ async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_i
     """
     # Uses the index jobs_dispatched.
     for window in await list_open_windows(conn, workspace_id, lock=True):
-        await conn.execute(_DEFER_DISPATCHED, window.until, *window.scope, dispatch_id)
+        await conn.execute(_DEFER_DISPATCHED, window.until, *window.coverage, dispatch_id)
 
 
 def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:

@@ -11,13 +11,15 @@ from uuid import UUID
 
 from runlane.bridge.bus import outbox
 from runlane.db.connection import Connection
-from runlane.db.containment import job_targets_sql
 from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
-from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
+from runlane.registry.policies import coverage
+from runlane.scanning.tools.exclusions import ExclusionKind
 
 _RUN_EXCLUSIONS: Final = "job_histories run, jsonb_to_recordset(run.exclusions) AS x (kind text, value text)"
+_RUN_ENTRY: Final = f"""(CASE x.kind WHEN '{ExclusionKind.DOMAIN}' THEN '*.'
+  WHEN '{ExclusionKind.PORT}' THEN ':' ELSE '' END || x.value)"""
 
 
 def covers_sql(job: str) -> str:
@@ -26,19 +28,8 @@ def covers_sql(job: str) -> str:
     The query must alias the exclusions table as `x`. `job` is its alias for the jobs table.
     """
     return f"""(x.workspace_id IS NULL OR x.workspace_id = {job}.workspace_id)
-  AND (x.target_id IS NULL OR x.target_id IN {job_targets_sql(job)})
-  AND (x.network_id IS NULL OR x.network_id = {job}.network_id)
-  AND {_matches_sql(job)}"""
-
-
-def _matches_sql(job: str) -> str:
-    host, address = f"{job}.spec ->> 'host'", f"{job}.spec ->> 'address'"
-    return f"""CASE x.kind
-        WHEN '{ExclusionKind.PORT}' THEN {job}.spec ->> 'port' = x.value
-        WHEN '{ExclusionKind.NETWORK}' THEN runlane_is_in_network({host}, x.value)
-                                            OR runlane_is_in_network({address}, x.value)
-        WHEN '{ExclusionKind.HOST}' THEN {host} = x.value
-        ELSE {host} = x.value OR right({host}, length(x.value) + 1) = '.' || x.value END"""
+  AND (x.port IS NULL OR x.port::text = {job}.spec ->> 'port')
+  AND {coverage.covers_sql(job, "x.scope", "x.network_id")}"""
 
 
 def is_excluded_sql(job: str) -> str:
@@ -47,7 +38,8 @@ def is_excluded_sql(job: str) -> str:
     `job` is the alias of the jobs table.
     """
     return f"""(EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})
-  OR EXISTS (SELECT FROM {_RUN_EXCLUSIONS} WHERE run.id = {job}.run_id AND {_matches_sql(job)}))"""
+  OR EXISTS (SELECT FROM {_RUN_EXCLUSIONS} WHERE run.id = {job}.run_id AND (
+    {_RUN_ENTRY} = ':' || ({job}.spec ->> 'port') OR {coverage.contacts_sql(job, _RUN_ENTRY)})))"""
 
 
 def exists_sql(workspace: str, run: str) -> str:
@@ -79,17 +71,46 @@ _SKIP_DISPATCHED: Final = _skip_sql(
     f"dispatch_id = $1 AND completed_at IS NULL AND {is_excluded_sql('jobs')}", "FOR UPDATE SKIP LOCKED"
 )
 
+# A tool can be led to any host, so every job gets all excluded hosts. The rules of a project also describe
+# hosts that are not known yet. Its members add something only if a rule depends on scan results.
 _DENIED: Final = f"""
 WITH own AS (
-  SELECT kind, value, target_id FROM exclusions
+  SELECT scope, network_id, port FROM exclusions
   WHERE (workspace_id IS NULL OR workspace_id = $1) AND (network_id IS NULL OR network_id = $3)
+), listed AS (
+  SELECT rtrim(e.key, 's') AS kind, jsonb_array_elements_text(e.value) AS value
+  FROM own, jsonb_each(scope) e WHERE port IS NULL
+), rules AS (
+  SELECT r.* FROM listed l
+  JOIN project_scopes r ON l.kind = 'project' AND r.workspace_id = $1 AND r.project_id::text = l.value
+), selectors AS (
+  SELECT kind, value FROM listed UNION SELECT kind, value FROM rules
+), chosen AS (
+  SELECT t.* FROM selectors s, LATERAL (
+    SELECT * FROM targets WHERE id = CASE s.kind WHEN 'target' THEN s.value::uuid END OFFSET 0) t
+  UNION ALL SELECT t.* FROM (SELECT array_agg(value) AS wanted FROM selectors WHERE kind = 'tag') s, LATERAL (
+    SELECT * FROM targets WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags && wanted OFFSET 0) t
+), entries (entry) AS (
+  SELECT CASE kind WHEN 'domain' THEN '*.' ELSE '' END || value FROM (
+    SELECT kind, value FROM selectors WHERE kind IN ('host', 'domain', 'cidr')
+    UNION ALL SELECT kind, value FROM chosen
+    WHERE workspace_id = $1 AND deleted_at IS NULL AND network_id IS NOT DISTINCT FROM $3) places
+  UNION ALL SELECT a.value
+  FROM (SELECT DISTINCT project_id FROM rules WHERE kind NOT IN ('domain', 'target', 'tag')) p
+  JOIN project_assets m USING (project_id), LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
+  WHERE a.deleted_at IS NULL AND a.network_id IS NOT DISTINCT FROM $3
+  UNION ALL SELECT ':' || port FROM own WHERE scope = '{{}}'
+  UNION ALL SELECT {_RUN_ENTRY} FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
 )
-SELECT kind, value, NULL::uuid AS job_id FROM own WHERE target_id IS NULL
-UNION SELECT own.kind, own.value, j.id
-  FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM jobs WHERE id = wanted OFFSET 0) j,
-    LATERAL {job_targets_sql("j")} t JOIN own USING (target_id)
-UNION SELECT x.kind, x.value, NULL FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
-ORDER BY kind, value
+SELECT CASE WHEN pg_input_is_valid(entry, 'inet') THEN entry::inet::text ELSE ltrim(entry, '*') END AS denied,
+       NULL::uuid AS job_id
+FROM entries
+UNION SELECT ':' || x.port, j.id
+  FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM jobs WHERE id = wanted OFFSET 0) j, LATERAL (
+    SELECT port FROM own
+    WHERE port IS NOT NULL AND scope <> '{{}}' AND {coverage.covers_sql("j", "own.scope", "own.network_id")}
+    OFFSET 0) x
+ORDER BY denied
 """
 
 
@@ -124,8 +145,7 @@ async def get_deny_lists(
     """
     deny_lists: dict[UUID | None, list[str]] = {}
     for row in await conn.fetch(_DENIED, workspace_id, job_ids, network_id, run_id):
-        exclusion = Exclusion(ExclusionKind(row["kind"]), row["value"])
-        deny_lists.setdefault(row["job_id"], []).append(exclusion.text)
+        deny_lists.setdefault(row["job_id"], []).append(row["denied"])
     return deny_lists
 
 

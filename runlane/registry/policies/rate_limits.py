@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Rate limits: caps on packets or requests per second for a target, network, run or workspace.
+"""Rate limits: caps on packets or requests per second for the hosts of a scope, or for a run.
 
 A limit applies across all workers. When a worker claims a job, the job is granted a share of the limit, such
 as 100 of 1,000 packets per second. The claims of one workspace are serialized. A job keeps its share until
@@ -13,12 +13,12 @@ steps cannot deadlock. A reservation expires if its step stops trying to start j
 
 from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import delete, or_, select
+from sqlalchemy import delete, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -28,13 +28,13 @@ from runlane.core.rate import RateAllocator, RateBudget
 from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import rates, targets
-from runlane.inventory.targets.networks import pin_network_by_id
+from runlane.db.tables import rates
+from runlane.inventory.scopes import Scope
 from runlane.registry.definitions.model import Definition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.lifecycle.states import RATE_UNSUPPORTED
-from runlane.registry.policies import exclusions
+from runlane.registry.policies import coverage, exclusions
 from runlane.scanning.tools import TOOLS, RateControl
 from runlane.scanning.tools.workloads import estimate_packets, job_timeout_s, required_rate
 
@@ -59,13 +59,31 @@ LINGER_S: Final = 30
 StepKey: TypeAlias = tuple[UUID, str]
 """A run id and a step id."""
 
-_LOWEST: Final = """
+
+def covers_sql(job: str) -> str:
+    """Build a SQL condition for whether the workspace's rate limit with the alias `r` applies to a job."""
+    return f"r.workspace_id = {job}.workspace_id AND {coverage.covers_sql(job, 'r.scope', 'r.network_id')}"
+
+
+def keys_sql(job: str) -> str:
+    """Build a SQL array of the keys under which a job may be limited: its target, workspace and rate limits.
+
+    A limit's key is its ID, except that a workspace-wide one uses the workspace's ID, and the platform's
+    limit uses each target's.
+    """
+    return f"""(ARRAY[{job}.target_id, {job}.workspace_id]
+  || ARRAY(SELECT r.id FROM rates r WHERE {covers_sql(job)} ORDER BY r.id))"""
+
+
+# `$3` is the highest rate that a step needs. Limits that are high enough are not compared with the targets.
+_LOWEST: Final = f"""
 SELECT r.per_second FROM rates r
-WHERE r.workspace_id IS NULL
-   OR (r.workspace_id = $1 AND r.target_id IS NULL AND r.network_id IS NULL)
-   OR (r.workspace_id = $1 AND r.target_id IN (SELECT rt.target_id FROM run_targets rt WHERE rt.run_id = $2))
-   OR (r.workspace_id = $1 AND r.network_id IN (
-         SELECT t.network_id FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = $2))
+WHERE r.per_second < $3 AND (r.workspace_id IS NULL OR r.workspace_id = $1 AND EXISTS (
+  SELECT FROM run_targets rt, LATERAL (
+    SELECT workspace_id, network_id, id AS target_id, NULL::uuid AS asset_id,
+           jsonb_build_object('host', value) AS spec
+    FROM targets WHERE id = rt.target_id OFFSET 0) j
+  WHERE rt.run_id = $2 AND {covers_sql("j")}))
 UNION ALL SELECT rate_per_s FROM job_histories WHERE workspace_id = $1 AND id = $2
 ORDER BY per_second LIMIT 1
 """
@@ -88,7 +106,7 @@ async def check_rates_sufficient(
     needs = {step.step_id: required_rate(step.tool_id, step.config) for step in definition.steps}
     if max(needs.values(), default=1) <= 1:
         return
-    lowest = await conn.fetchval(_LOWEST, workspace_id, run_id)
+    lowest = await conn.fetchval(_LOWEST, workspace_id, run_id, max(needs.values()))
     errors = {}
     for step in definition.steps:
         if lowest is not None and _is_throttled(step.tool_id) and needs[step.step_id] > lowest:
@@ -105,56 +123,49 @@ async def check_rates_sufficient(
 
 @dataclass(frozen=True, slots=True)
 class NewRate:
-    """A request to limit the scan rate for a target, network or workspace.
+    """A request to limit the total scan rate of the hosts in a scope.
 
     If `workspace_id` is None, the limit is platform-wide: each target may be scanned at up to `per_second`.
     """
 
     workspace_id: UUID | None
     per_second: int
-    target_id: UUID | None = None
-    network_id: UUID | None = None
+    scope: Scope = field(default_factory=Scope)
+    network: str | None = None
+    """The name or ID of the internal network that the limit is confined to."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RateLimitRow(NewRate):
-    id: UUID
+@dataclass(frozen=True, slots=True)
+class RateLimitRow(coverage.PolicyRow):
+    per_second: int
     created_by: str | None
     created_at: datetime
 
 
 async def set_rate(conn: Connection, request: NewRate, audit: AuditContext) -> RateLimitRow:
-    """Create or replace a scan rate limit, for jobs that start from now on.
+    """Create a scan rate limit, or replace the one with the same scope and network, for later jobs.
 
     Idempotent. An audit event is written only if something changed.
 
     Raises:
-        NotFound: `target.not_found`, `network.not_found`.
+        NotFound: The errors of `resolve_coverage`.
         Conflict: `rate.too_many`.
     """
-    workspace_id, target_id, network_id = request.workspace_id, request.target_id, request.network_id
-    if target_id:
-        target = select(targets.c.id).filter_by(workspace_id=workspace_id, id=target_id, deleted_at=None)
-        require_found(await query.fetch_value(conn, target), "target", target_id)
-    if network_id:
-        await pin_network_by_id(conn, workspace_id, network_id)
-    if workspace_id is not None:
-        others = or_(
-            rates.c.target_id.is_distinct_from(target_id), rates.c.network_id.is_distinct_from(network_id)
-        )
-        await Quota("rate", rates, MAX_RATES).reserve(conn, workspace_id, others)
-    key = ["workspace_id", "network_id", "target_id"]
-    (record,) = await query.fetch_records(
-        conn,
-        insert(rates)
-        .values(**asdict(request), created_by=audit.name)
-        .on_conflict_do_update(index_elements=key, set_={"per_second": request.per_second})
-        .returning(rates, query.old(rates.c.per_second).label("previous")),
-    )
-    limit = query.to_row(record, RateLimitRow)
-    if record["previous"] != limit.per_second:
+    workspace_id, quota = request.workspace_id, Quota("rate", rates, MAX_RATES)
+    scope, network_id = await coverage.resolve_coverage(conn, workspace_id, request.scope, request.network)
+    key = {"workspace_id": workspace_id, "scope": scope.as_json(), "network_id": network_id}
+    await quota.lock(conn, workspace_id)
+    change = update(rates).filter_by(**key).values(per_second=request.per_second)
+    previous = query.old(rates.c.per_second).label("previous")
+    records = await query.fetch_records(conn, change.returning(rates, previous))
+    if not records:
+        await quota.reserve(conn, workspace_id)
+        create = insert(rates).values(**key, per_second=request.per_second, created_by=audit.name)
+        records = await query.fetch_records(conn, create.returning(rates, previous))
+    limit = query.to_row(records[0], RateLimitRow)
+    if records[0]["previous"] != limit.per_second:
         await _announce_change(conn, limit, audit, AuditAction.RATE)
-    return limit
+    return await coverage.with_names(conn, limit)
 
 
 async def delete_rate(
@@ -168,13 +179,14 @@ async def delete_rate(
     statement = delete(rates).filter_by(id=rate_id, workspace_id=workspace_id).returning(rates)
     limit = require_found(await query.fetch_optional(conn, statement, RateLimitRow), "rate", rate_id)
     await _announce_change(conn, limit, audit, AuditAction.RATE_REMOVE)
-    return limit
+    return await coverage.with_names(conn, limit)
 
 
 async def list_rates(conn: Connection, workspace_id: UUID | None) -> list[RateLimitRow]:
     """Return the platform's rate limit followed by the workspace's own."""
     statement = select(rates).order_by(rates.c.workspace_id.nulls_first(), rates.c.id)
-    return await query.fetch_all(conn, statement.where(_applies_to(workspace_id)), RateLimitRow)
+    rows = await query.fetch_all(conn, statement.where(_applies_to(workspace_id)), RateLimitRow)
+    return [await coverage.with_names(conn, row) for row in rows]
 
 
 def _applies_to(workspace_id: UUID | None) -> query.Condition:
@@ -196,8 +208,8 @@ async def _announce_change(
 class RateReservation:
     """A hold on some rate limits, which lets a starved step use them before other steps do.
 
-    A step is starved when other steps have repeatedly started jobs while it waited. `keys` holds the ids of
-    the targets, networks or workspace whose limits are reserved.
+    A step is starved when other steps have repeatedly started jobs while it waited. `keys` identifies the
+    reserved limits, as in `keys_sql`.
     """
 
     step: StepKey
@@ -272,7 +284,7 @@ async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) 
 
 
 async def wait_for_rates(conn: Connection, workspace_id: UUID, step: StepKey, keys: Sequence[UUID]) -> None:
-    """Record that a step is waiting for the rate limits of the targets, networks or workspace in `keys`.
+    """Record that a step is waiting for the rate limits that `keys` identifies.
 
     The step keeps its position in any waiting list that it is already on.
     """
@@ -303,16 +315,16 @@ WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_ATT
 """
 
 _RATES: Final = """
-SELECT coalesce(target_id, network_id, workspace_id) AS key, target_id, per_second FROM rates
-WHERE workspace_id = $1 OR workspace_id IS NULL
-UNION ALL SELECT id, NULL, rate_per_s FROM job_histories
+SELECT CASE WHEN scope = '{}' AND network_id IS NULL THEN workspace_id ELSE id END AS key, per_second
+FROM rates WHERE workspace_id = $1 OR workspace_id IS NULL
+UNION ALL SELECT id, rate_per_s FROM job_histories
 WHERE workspace_id = $1 AND closed_at IS NULL AND rate_per_s IS NOT NULL
 """
 
 _USED: Final = f"""
-SELECT s.target_id, s.network_id, (SELECT j.run_id FROM jobs j WHERE j.id = s.job_id) AS run_id,
-  sum(s.per_second)::int AS used
-FROM rate_shares s JOIN job_attempts a ON {_ATTEMPT}
+SELECT j.target_id, j.run_id, {keys_sql("j")} AS keys, sum(s.per_second)::int AS used
+FROM rate_shares s JOIN job_attempts a ON {_ATTEMPT},
+  LATERAL (SELECT * FROM jobs WHERE id = s.job_id OFFSET 0) j
 WHERE s.workspace_id = $1 AND {_IS_ACTIVE}
 GROUP BY 1, 2, 3
 """
@@ -320,7 +332,7 @@ GROUP BY 1, 2, 3
 # Dispatched but unclaimed jobs will need a share, unless they have no live worker. For a step with a
 # reservation ($2, $3), the jobs of other steps do not count because they will be granted none.
 _UNCLAIMED: Final = f"""
-SELECT j.target_id, j.network_id, j.run_id, count(*)::int AS jobs
+SELECT j.target_id, j.run_id, {keys_sql("j")} AS keys, count(*)::int AS jobs
 FROM dispatches d
 JOIN jobs j ON j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
 WHERE d.workspace_id = $1 AND d.closed_at IS NULL
@@ -334,7 +346,7 @@ GROUP BY 1, 2, 3
 _CONFIG: Final = "SELECT config FROM run_steps WHERE run_id = $1 AND step_id = $2"
 
 _CANDIDATES: Final = f"""
-SELECT id, run_id, step_id, target_id, network_id, tool_id FROM jobs
+SELECT id, run_id, step_id, target_id, tool_id, {keys_sql("jobs")} AS keys FROM jobs
 WHERE dispatch_id = $1 AND completed_at IS NULL AND status = {PENDING}
 ORDER BY priority, created_at, id
 FOR UPDATE SKIP LOCKED
@@ -344,15 +356,17 @@ _RELEASE: Final = f"""
 UPDATE jobs SET dispatch_id = NULL WHERE id = ANY($1::uuid[]) AND dispatch_id = $2 AND status = {PENDING}
 """
 
-_INSERT_SHARES: Final = """
-INSERT INTO rate_shares (job_id, attempt, workspace_id, target_id, network_id, per_second)
-SELECT j.id, j.attempt, j.workspace_id, j.target_id, j.network_id, u.per_second
-FROM unnest($1::uuid[], $2::int[]) AS u (id, per_second) JOIN jobs j ON j.id = u.id
-ON CONFLICT DO NOTHING
-RETURNING workspace_id, target_id, network_id, job_id
+_INSERT_SHARES: Final = f"""
+WITH written AS (
+  INSERT INTO rate_shares (job_id, attempt, workspace_id, per_second)
+  SELECT j.id, j.attempt, j.workspace_id, u.per_second
+  FROM unnest($1::uuid[], $2::int[]) AS u (id, per_second) JOIN jobs j ON j.id = u.id
+  ON CONFLICT DO NOTHING
+  RETURNING job_id
+)
+SELECT j.workspace_id, j.run_id, j.step_id, j.dispatch_id, {keys_sql("j")} AS keys
+FROM written, LATERAL (SELECT * FROM jobs WHERE id = written.job_id OFFSET 0) j
 """
-
-_FIND_STEP: Final = "SELECT run_id, step_id, dispatch_id FROM jobs WHERE workspace_id = $1 AND id = $2"
 
 _SHARES: Final = """
 SELECT s.job_id, s.per_second FROM rate_shares s
@@ -369,7 +383,8 @@ ORDER BY h.id
 
 _NAMES: Final = """
 SELECT id, value AS name FROM targets WHERE workspace_id = $1 AND id = ANY($2::uuid[])
-UNION ALL SELECT id, name FROM internal_networks WHERE workspace_id = $1 AND id = ANY($2::uuid[])
+UNION ALL SELECT r.id, n.name FROM rates r JOIN internal_networks n ON n.id = r.network_id
+  WHERE r.workspace_id = $1 AND r.id = ANY($2::uuid[])
 UNION ALL SELECT id, format('run %L', name) FROM job_histories WHERE workspace_id = $1 AND id = ANY($2)
 """
 
@@ -388,8 +403,8 @@ class RateCapacity:
     """The rate per second that a job needs to finish before its timeout."""
     reservation: RateReservation | None = None
 
-    def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return a job's target, network, run and workspace ids, which are the keys of its limits in `rates`.
+    def get_keys(self, job: Record) -> list[Hashable]:
+        """Return the keys of a job's limits in `rates`: its run's ID, and its column `keys` (see `keys_sql`).
 
         Side effect: if the target is not yet in `rates`, it is added with the platform's default limit, if
         any.
@@ -397,7 +412,7 @@ class RateCapacity:
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
             self.rates.setdefault(target_id, RateBudget(self.per_target))
-        return [target_id, job["network_id"], job["run_id"], self.workspace_id]
+        return [*job["keys"], job["run_id"]]
 
     def apply_reservation(self) -> None:
         """Treat rate limits as fully used if they are reserved for another step that has waited too long."""
@@ -414,7 +429,7 @@ class RateCapacity:
         return RateAllocator(self.rates, self.min_share)
 
     def exhausted_keys(self) -> list[UUID]:
-        """Return the ids of the targets, networks or workspace whose rate limits allow no more jobs now."""
+        """Return the keys of the rate limits that allow no more jobs now."""
         return (
             [key for key in self.allocator.exhausted_keys() if isinstance(key, UUID)] if self.is_paced else []
         )
@@ -448,16 +463,11 @@ async def get_capacity(
     if step is not None:
         capacity.min_share = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
         capacity.reservation = await find_reservation(conn, workspace_id, step)
-    target_ids: list[UUID] = []
     for row in await conn.fetch(_RATES, workspace_id):
         if row["key"] is None:
             capacity.per_target = row["per_second"]
         else:
             capacity.rates[row["key"]] = RateBudget(row["per_second"])
-            target_ids += [row["target_id"]] if row["target_id"] else []
-    for target_id in target_ids if capacity.per_target else ():
-        rate = capacity.rates[target_id]
-        rate.per_second = min(rate.per_second, capacity.per_target or rate.per_second)
     for row in await conn.fetch(_USED, workspace_id):
         for key in capacity.get_keys(row):
             if key in capacity.rates:
@@ -541,10 +551,8 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
     """
     if not written:
         return
-    workspace_id = written[0]["workspace_id"]
-    keys = [row[name] for row in written for name in ("target_id", "network_id", "workspace_id")]
-    granted = Counter(key for key in keys if key is not None)
-    run_id, step_id, dispatch_id = (await conn.fetch(_FIND_STEP, workspace_id, written[0]["job_id"]))[0]
+    workspace_id, run_id, step_id, dispatch_id, _ = written[0]
+    granted = Counter(key for row in written for key in row["keys"] if key is not None)
     if await conn.fetchval(
         _COUNT_BYPASSES, workspace_id, run_id, step_id, list(granted), list(granted.values())
     ):
@@ -564,12 +572,16 @@ async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:
-    """Return the usage of each exhausted rate limit, by target, network, run or workspace id."""
+    """Return the usage of each exhausted rate limit, by its key."""
     if await conn.fetchrow(_RATES, workspace_id) is None:
         return {}
     capacity = await get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
     exhausted = capacity.exhausted_keys()
     labels = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, exhausted)}
+    scoped = select(rates).filter_by(workspace_id=workspace_id).where(query.any_of(rates.c.id, exhausted))
+    for row in await query.fetch_all(conn, scoped, RateLimitRow):
+        network = f" in the network {labels.get(row.id)}" if row.network_id else ""
+        labels[row.id] = f"{(await coverage.with_names(conn, row)).scope}{network}"
     return {
         key: LimitUsage(
             labels.get(key, "the workspace"), capacity.rates[key].used, capacity.rates[key].per_second

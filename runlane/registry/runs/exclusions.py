@@ -7,7 +7,7 @@ not restore those jobs. Enforcement for later jobs is in `runlane.registry.polic
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from itertools import groupby
 from typing import Final
@@ -24,18 +24,19 @@ from runlane.bridge.bus.audit import (
     record_audit,
 )
 from runlane.core import names
+from runlane.core.errors import Invalid, NotFound
 from runlane.db import commands, query
 from runlane.db.connection import Connection
-from runlane.db.crud import Quota, not_found, require_found
+from runlane.db.crud import Quota, require_found
 from runlane.db.tables import exclusions
-from runlane.inventory.targets.networks import pin_network
-from runlane.inventory.targets.selection import find_missing_targets
+from runlane.inventory.scopes import Scope, normalize_hosts
 from runlane.registry.lifecycle.events import CAUSE_SCOPE
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.policies import exclusions as exclusion_policy
+from runlane.registry.policies.coverage import PolicyRow, resolve_coverage, with_names
 from runlane.registry.runs import cancel
-from runlane.scanning.tools.exclusions import ExclusionKind, parse_exclusion
+from runlane.scanning.tools.exclusions import ExclusionKind, infer_exclusion
 
 MAX_EXCLUSIONS: Final = 500
 """The maximum per workspace and for the platform. Every batch carries all applicable exclusions."""
@@ -45,33 +46,28 @@ QUOTA: Final = Quota("exclusion", exclusions, MAX_EXCLUSIONS)
 
 @dataclass(frozen=True, slots=True)
 class NewExclusion:
-    """A request to exclude a domain, host, network or port from scanning.
+    """A request to exclude the hosts of a scope from scanning, or only one of their ports.
 
     If `workspace_id` is None, the exclusion applies to all workspaces.
     """
 
     workspace_id: UUID | None
-    kind: ExclusionKind
-    value: str
-    target_id: UUID | None = None
+    scope: Scope = field(default_factory=Scope)
+    port: int | None = None
     network: str | None = None
     """The name or id of the internal network that the exclusion is limited to."""
+    allow_unknown_hosts: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class ExclusionRow:
+class ExclusionRow(PolicyRow):
     """A stored exclusion.
 
     `jobs` is the number of jobs that were skipped or cancelled because of the exclusion. Only
     `create_exclusion` sets this field.
     """
 
-    id: UUID
-    workspace_id: UUID | None
-    target_id: UUID | None
-    network_id: UUID | None
-    kind: ExclusionKind
-    value: str
+    port: int | None
     reason: str | None
     created_by: str | None
     created_at: datetime
@@ -93,27 +89,57 @@ async def create_exclusion(conn: Connection, request: NewExclusion, audit: Audit
     """Create a scan exclusion, and skip or cancel the unfinished jobs that it forbids. Idempotent.
 
     Raises:
-        Invalid: `exclusion.domain`, `.host`, `.network` or `.port` if the value is malformed.
-        NotFound: `target.not_found`, `network.not_found`.
+        Invalid: `exclusion.empty` without a scope and a port; `scope.host` if a host is malformed.
+        NotFound: The errors of `resolve_coverage`.
         Conflict: `exclusion.too_many`.
     """
-    workspace_id, target_id, network_id = request.workspace_id, request.target_id, None
-    parsed = parse_exclusion(request.kind, request.value)
-    if target_id and (not workspace_id or await find_missing_targets(conn, workspace_id, [target_id])):
-        raise not_found("target", target_id, "List the existing targets with `runlane target list`.")
-    if workspace_id is not None and request.network is not None:
-        network_id = await pin_network(conn, workspace_id, request.network)
-    scope = {"workspace_id": workspace_id, "target_id": target_id, "network_id": network_id}
-    key = {**scope, "kind": parsed.kind, "value": parsed.value}
+    workspace_id = request.workspace_id
+    if not request.scope and request.port is None:
+        detail = "Specify what to exclude: a target, host, tag, project or port."
+        raise Invalid(detail, code="exclusion.empty", fields={"scope.hosts": detail})
+    scope, network_id = await _resolve(conn, request)
+    key = {
+        "workspace_id": workspace_id,
+        "scope": scope.as_json(),
+        "network_id": network_id,
+        "port": request.port,
+    }
     await QUOTA.lock(conn, workspace_id)
     if existing := await query.fetch_optional(conn, select(*_COLUMNS).filter_by(**key), ExclusionRow):
-        return existing
+        return await with_names(conn, existing)
     await QUOTA.reserve(conn, workspace_id)
     statement = insert(exclusions).values(**key, reason=audit.clean_reason, created_by=audit.name)
-    exclusion = await query.fetch_one(conn, statement.returning(*_COLUMNS), ExclusionRow)
+    exclusion = await with_names(
+        conn, await query.fetch_one(conn, statement.returning(*_COLUMNS), ExclusionRow)
+    )
     ended = await _end_covered_jobs(conn, exclusion.id, audit)
     await _audit(conn, exclusion, audit, AuditAction.EXCLUSION, ended)
     return replace(exclusion, jobs=sum(ended.values()))
+
+
+async def _resolve(conn: Connection, request: NewExclusion) -> tuple[Scope, UUID | None]:
+    """Resolve the scope and network, and spell each host as the workers will match it."""
+    try:
+        scope, network_id = await resolve_coverage(
+            conn,
+            request.workspace_id,
+            request.scope,
+            request.network,
+            allow_unknown_hosts=request.allow_unknown_hosts,
+        )
+    except NotFound as error:
+        if error.code != "host.not_found":
+            raise
+        detail = f"{error.detail} To exclude it anyway, allow unknown hosts (--allow-unknown-hosts)."
+        raise NotFound(detail, code=error.code, fields={"scope.hosts": detail}) from error
+    try:
+        parsed = [(host, infer_exclusion(host)) for host in scope.hosts]
+    except Invalid as error:
+        raise Invalid(error.detail, code="scope.host", fields={"scope.hosts": error.detail}) from error
+    hosts = normalize_hosts(
+        each.value if each.kind is ExclusionKind.NETWORK else host for host, each in parsed
+    )
+    return scope.model_copy(update={"hosts": hosts}), network_id
 
 
 async def delete_exclusion(
@@ -125,17 +151,17 @@ async def delete_exclusion(
     """
     statement = delete(exclusions).filter_by(workspace_id=workspace_id, id=exclusion_id)
     row = await query.fetch_optional(conn, statement.returning(*_COLUMNS), ExclusionRow)
-    exclusion = require_found(row, "exclusion", exclusion_id, "See `runlane policy exclusion list`.")
+    hint = "See `runlane policy exclusion list`."
+    exclusion = await with_names(conn, require_found(row, "exclusion", exclusion_id, hint))
     await _audit(conn, exclusion, audit, AuditAction.EXCLUSION_REMOVE, {})
     return exclusion
 
 
 async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> list[ExclusionRow]:
     """Return the scan exclusions that apply to all workspaces, followed by this workspace's own."""
-    order = exclusions.c["workspace_id", "network_id", "target_id", "kind", "value"]
     visible = or_(exclusions.c.workspace_id == workspace_id, exclusions.c.workspace_id.is_(None))
-    statement = select(*_COLUMNS).where(visible).order_by(*(column.nulls_first() for column in order))
-    return await query.fetch_all(conn, statement, ExclusionRow)
+    statement = select(*_COLUMNS).where(visible).order_by(exclusions.c.workspace_id.nulls_first(), "id")
+    return [await with_names(conn, row) for row in await query.fetch_all(conn, statement, ExclusionRow)]
 
 
 async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditContext) -> dict[UUID, int]:
@@ -158,7 +184,8 @@ async def _audit(
 
     `ended` gives the number of jobs that the exclusion skipped or cancelled, by workspace.
     """
-    subject, value = names.exclusion_subject(row.id), f"{row.kind} {row.value}"
+    subject = names.exclusion_subject(row.id)
+    value = f"port {row.port} of {row.scope}" if row.port else str(row.scope)
     entries = [
         AuditEntry(action, workspace, subject, str(workspace), value=value, jobs=ended.get(workspace, 0))
         for workspace in await list_affected_workspaces(conn, row.workspace_id)
@@ -168,13 +195,13 @@ async def _audit(
 
 _EXCLUDED_ASSETS: Final = f"""
 SELECT id FROM (
-  SELECT a.id, a.workspace_id, a.target_id, t.network_id,
+  SELECT a.id, a.id AS asset_id, a.workspace_id, a.target_id, t.network_id,
          jsonb_build_object('host', a.value, 'address', host(address)) AS spec
   FROM assets a
   JOIN targets t ON t.workspace_id = $1 AND t.id = a.target_id
   LEFT JOIN unnest(a.addresses) AS address ON true
   WHERE a.workspace_id = $1 AND a.id = ANY($2::uuid[])) job
-WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("job")})
+WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("job")} OFFSET 0)
 """
 
 

@@ -97,19 +97,21 @@ SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target, j.dispatc
        max(j.failures) AS failures, j.{SUSPECT} AS is_suspect, j.workspace_workers_only,
        min(d.task_queue) AS task_queue,
        min(d.created_at) AS queued_at,
-       CASE WHEN j.target_id = ANY($3::uuid[]) THEN j.target_id END AS full_target_id
+       CASE WHEN cardinality($3::uuid[]) > 0
+            THEN ARRAY(SELECT key FROM unnest({rate_limits.keys_sql("j")}) key WHERE key = ANY($3))
+       END AS exhausted_keys
 FROM jobs j
 LEFT JOIN dispatches d ON d.id = j.dispatch_id
 WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.{LIVE_JOB} AND j.status = {PENDING}"""
 
-_GROUP: Final = "GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, full_target_id"
+_GROUP: Final = "GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys"
 
 _STATE_TEMPLATE: Final = f"""
 WITH waiting AS ({{waiting}} {{group}})
 SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run_status,
        statement_timestamp() AS as_of, w.allow_shared, n.name AS network,
        coalesce(g.jobs, 0) AS jobs, g.network_id, g.has_target, g.is_queued, g.due_at, g.failures,
-       g.task_queue, g.queued_at, g.workspace_workers_only, g.full_target_id, s.run_id,
+       g.task_queue, g.queued_at, g.workspace_workers_only, g.exhausted_keys, s.run_id,
        g.is_suspect AND NOT g.is_queued AND EXISTS (
          SELECT 1 FROM jobs o
          WHERE o.workspace_id = s.workspace_id AND o.toolset = t.toolset AND o.completed_at IS NULL
@@ -257,11 +259,11 @@ class _ToolsetPolicies:
     windows: Sequence[OpenWindow] = ()
     workspace_id: UUID | None = None
     rates: Mapping[UUID, LimitUsage] = field(default_factory=dict)
-    """Fully allocated rate limits, by the id of their target, network or workspace."""
+    """Fully allocated rate limits, by their key."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
         """Return the rate limits that delay the pending jobs in `row` because they have no capacity left."""
-        keys = {row["full_target_id"], row["network_id"], row["run_id"], self.workspace_id}
+        keys = {*(row["exhausted_keys"] or ()), row["run_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:

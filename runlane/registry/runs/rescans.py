@@ -74,8 +74,7 @@ class Retest:
 _ASSET: Final = f"""
 SELECT a.workspace_id, a.value, t.id AS target_id, ARRAY(
   SELECT port FROM asset_services
-  WHERE workspace_id = $1 AND asset_id = $2 AND protocol = 'tcp' AND closed_at IS NULL) AS ports,
-  min((SELECT per_second FROM rates WHERE workspace_id = $1 AND target_id = t.id)) OVER () AS rate_per_s
+  WHERE workspace_id = $1 AND asset_id = $2 AND protocol = 'tcp' AND closed_at IS NULL) AS ports
 FROM assets a, {containing_sql("a")} t
 WHERE a.workspace_id = $1 AND a.id = $2
 ORDER BY t.path DESC LIMIT 1
@@ -255,15 +254,13 @@ async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) ->
     run = StartRun(
         workspace_id, _DEFAULT, [asset["target_id"]], host, Priority.HIGH, is_exact=True, host=host
     )
-    # The run has only one of the targets that contain the host, but must not exceed the others' limits.
-    limits = [row["rate_per_s"] for row in (asset, earlier) if row and row["rate_per_s"]]
-    run = replace(run, rate_per_s=min(limits, default=None))
     if earlier is None:
         return run
     return replace(
         run,
         definition=await read_definition(conn, workspace_id, earlier["definition"]),
         exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in earlier["exclusions"]],
+        rate_per_s=earlier["rate_per_s"],
     )
 
 

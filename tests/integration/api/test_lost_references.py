@@ -31,8 +31,8 @@ IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     "target": ("POST", "/v1/targets", {"value": "10.1.2.3", "network": "site"}),
     "targets": ("POST", "/v1/targets/import", {"format": "csv", "text": "10.1.2.3", "network": "site"}),
     "move": ("POST", "/v1/targets/{target}/network", {"network": "site"}),
-    "rate": ("PUT", "/v1/rate-limits", {"per_second": 5, "network_id": "{site}"}),
-    "exclusion": ("POST", "/v1/exclusions", {"kind": "port", "value": "22", "network": "site"}),
+    "rate": ("PUT", "/v1/rate-limits", {"per_second": 5, "network": "{site}"}),
+    "exclusion": ("POST", "/v1/exclusions", {"port": 22, "network": "site"}),
     "window": ("POST", "/v1/blackouts", {"network": "site", "weekly": {**WEEKLY}}),
     "worker": (
         "POST",

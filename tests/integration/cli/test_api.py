@@ -190,10 +190,12 @@ TARGET_COMMANDS = (
 async def test_targets_are_accepted_by_value(terminal: Terminal) -> None:
     commands = [command.format("Lab.Test.").split() for command in TARGET_COMMANDS]
     message = "error: Target 'Lab.Test.' not found.\n  try: runlane target create lab.test\n"
+    of_scope = "error: Target 'lab.test' not found. List targets with `runlane target list`."
 
     for arguments in commands:
         missing = await terminal.run(*arguments)
-        assert (missing.code, missing.err) == (ExitCode.NOT_FOUND, message), arguments
+        assert missing.code == ExitCode.NOT_FOUND, arguments
+        assert missing.err == message or missing.err.startswith(of_scope), (arguments, missing.err)
 
     await terminal.run("target", "create", "lab.test")
     for arguments in commands:

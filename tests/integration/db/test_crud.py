@@ -17,19 +17,19 @@ pytestmark = pytest.mark.integration
 
 async def test_concurrent_writers_cannot_exceed_a_quota(pool: Pool, workspace_id: UUID) -> None:
     quota = Quota("exclusion", exclusions, 2)
-    statement = insert(exclusions).values(workspace_id=workspace_id, kind="host")
+    statement = insert(exclusions).values(workspace_id=workspace_id, port=22)
 
     async def create(name: str) -> None:
         async with pool.acquire() as conn, conn.transaction():
             await quota.reserve(conn, workspace_id)
-            await query.execute(conn, statement.values(value=name))
+            await query.execute(conn, statement.values(reason=name))
 
     results = await asyncio.gather(*map(create, "abcdef"), return_exceptions=True)
 
     assert [entry.code for entry in results if isinstance(entry, Conflict)] == ["exclusion.too_many"] * 4
     async with pool.acquire() as conn, conn.transaction():
         await quota.reserve(conn, uuid4())
-        await quota.reserve(conn, workspace_id, exclusions.c.kind != "host")
+        await quota.reserve(conn, workspace_id, exclusions.c.port != 22)
 
 
 def test_not_found_names_the_missing_value() -> None:

@@ -30,7 +30,7 @@ CONTENT: Final = {
     "/definitions/{definition_id}": "name: weekly jobs: subdomains:",
     "/targets": "127.8.0.0/28",
     "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Hosts 4 Services 8",
-    "/scope": "Host old.acme.test All targets Fragile",
+    "/scope": "All ports host old.acme.test Fragile",
     "/runs": "Running Release check",
     "/runs/{run_id}": "urls (webcrawl): completed, 4 of 4 jobs finished, 1 failed",
     "/runs/{open_run_id}": "Why jobs are waiting",

@@ -137,8 +137,9 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     ids["definition_id"] = saved.json()["id"]
     ids["network_id"] = await post("/networks", name=f"Office{label}", cidrs=["10.1.0.0/16"])
     ids["exclusion_id"] = await post(
-        "/exclusions", kind="host", value="old.acme.test", reason=f"Fragile{label}"
+        "/exclusions", scope={"hosts": ["old.acme.test"]}, allow_unknown_hosts=True, reason=f"Fragile{label}"
     )
+    ids["rate_id"] = (await caller.http.put("/v1/rate-limits", json={"per_second": 900_000})).json()["id"]
     ids["window_id"] = await post("/blackouts", starts_at="2099-01-01T00:00Z", ends_at="2099-01-02T00:00Z")
     ids["pause_id"] = await post("/pauses", toolset="nmap", reason=f"Firewall maintenance{label}")
     ids["integration_id"] = await post(

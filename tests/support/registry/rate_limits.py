@@ -62,9 +62,9 @@ async def set_rate(
     pool: Pool, workspace_id: UUID | None, per_second: int, target_id: UUID | None = None
 ) -> None:
     await pool.execute(
-        "INSERT INTO rates (workspace_id, target_id, per_second) VALUES ($1, $2, $3)",
+        "INSERT INTO rates (workspace_id, scope, per_second) VALUES ($1, $2, $3)",
         workspace_id,
-        target_id,
+        {"targets": [str(target_id)]} if target_id else {},
         per_second,
     )
 

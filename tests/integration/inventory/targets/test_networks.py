@@ -108,8 +108,8 @@ async def test_referenced_network_cannot_be_deleted(api: ApiHarness, caller: Cal
     async with pool.acquire() as conn, conn.transaction():
         new = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(site))
         key = await create_key(conn, new, pepper)
-    rate = (await caller.http.put("/v1/rate-limits", json={"network_id": site, "per_second": 9})).json()["id"]
-    port = {"kind": "port", "value": "22", "network": "site"}
+    rate = (await caller.http.put("/v1/rate-limits", json={"network": site, "per_second": 9})).json()["id"]
+    port = {"port": 22, "network": "site"}
     exclusion = (await caller.http.post("/v1/exclusions", json=port)).json()
     weekly = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
     window = (await caller.http.post("/v1/blackouts", json={"weekly": weekly, "network": site})).json()
@@ -177,7 +177,7 @@ async def test_network_of_another_workspace_is_not_found(api: ApiHarness, caller
         await move_target(caller, target_id, foreign),
         await caller.http.post("/v1/targets/import", json={"text": "", "network": foreign}),
         await caller.http.get(f"/v1/targets?network={foreign}"),
-        await caller.http.put("/v1/rate-limits", json={"network_id": foreign, "per_second": 9}),
+        await caller.http.put("/v1/rate-limits", json={"network": foreign, "per_second": 9}),
     ]
 
     for response in responses:

@@ -115,7 +115,7 @@ async def test_jobs_go_to_every_current_address_and_no_former_one(merge_harness:
     port = {"port": 80, "protocol": "tcp", "address": "127.7.0.3"}
     await site.merge(Category.PORTS_SCANNER, site.job(Category.PORTS_SCANNER, port, minute=past))
     await site.rows(
-        "INSERT INTO exclusions (workspace_id, kind, value) VALUES ($1, 'network', '127.7.0.5/32')"
+        """INSERT INTO exclusions (workspace_id, scope) VALUES ($1, '{"hosts": ["127.7.0.5"]}')"""
     )
 
     await resolve(1, records={"A": ["127.7.0.4", "127.7.0.5"], "AAAA": ["::1"]})

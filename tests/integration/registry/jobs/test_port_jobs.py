@@ -126,34 +126,38 @@ async def test_certificate_and_its_names_reach_only_the_hosts_that_they_belong_t
 
 
 @pytest.mark.parametrize(
-    ("policy", "statuses"),
+    ("policy", "scope", "statuses"),
     [
         (
-            "exclusions (workspace_id, kind, value) SELECT workspace_id, 'host', 'app.lab.test'",
+            "exclusions (workspace_id, scope) VALUES ($1, $2)",
+            {"hosts": ["app.lab.test"]},
             ["skipped", "pending"],
         ),
         (
-            "exclusions (workspace_id, kind, value) SELECT workspace_id, 'host', 'www.b.test'",
+            "exclusions (workspace_id, scope) VALUES ($1, $2)",
+            {"hosts": ["www.b.test"]},
             ["pending", "skipped"],
         ),
+        ("exclusions (workspace_id, scope, port) VALUES ($1, $2, 22)", {"tags": ["shop"]}, ["pending"] * 2),
         (
-            "exclusions (workspace_id, target_id, kind, value) SELECT workspace_id, id, 'port', '22'",
+            "rates (workspace_id, scope, per_second) VALUES ($1, $2, 50)",
+            {"hosts": ["*.b.test"]},
             ["pending"] * 2,
         ),
-        ("rates (workspace_id, target_id, per_second) SELECT workspace_id, id, 50", ["pending"] * 2),
         (
-            "blackout_windows (workspace_id, tag, starts_at, ends_at) "
-            "SELECT workspace_id, 'shop', now(), now() + interval '1 day'",
+            "blackout_windows (workspace_id, scope, starts_at, ends_at) "
+            "VALUES ($1, $2, now(), now() + '1 day')",
+            {"tags": ["shop"]},
             ["pending"] * 2,
         ),
     ],
 )
 async def test_name_with_its_own_policy_shares_no_scan(
-    merge_harness: MergeHarness, policy: str, statuses: list[str]
+    merge_harness: MergeHarness, policy: str, scope: object, statuses: list[str]
 ) -> None:
     target_id = await add_domain(merge_harness, "b.test")
     await merge_harness.pool.execute("UPDATE targets SET tags = '{shop}' WHERE id = $1", target_id)
-    await merge_harness.pool.execute(f"INSERT INTO {policy} FROM targets WHERE id = $1", target_id)
+    await merge_harness.pool.execute(f"INSERT INTO {policy}", merge_harness.workspace_id, scope)
 
     jobs = await start(merge_harness)
 

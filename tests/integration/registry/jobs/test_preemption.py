@@ -8,6 +8,7 @@ from lanes.tasks.backlogs import interrupt_all
 from runlane.bridge.bus.audit import AuditContext
 from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, delete_window
+from runlane_sdk import Scope
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import until
 
@@ -26,7 +27,9 @@ async def test_preempted_job_runs_again_after_window_is_deleted(
         now = datetime.now(UTC)
         when = OneOffPeriod(now - timedelta(hours=1), now + timedelta(days=1))
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            request = NewWindow(full_deployment.workspace_id, when, target, policy=BlackoutPolicy.CANCEL)
+            request = NewWindow(
+                full_deployment.workspace_id, when, Scope(targets=[target]), policy=BlackoutPolicy.CANCEL
+            )
             window = await create_window(conn, request, AuditContext(name="me"))
 
         released = await interrupt_all(full_deployment.pool)

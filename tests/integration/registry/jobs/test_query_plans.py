@@ -205,7 +205,7 @@ async def test_waiting_and_overdue_firings_are_found_by_index(pool: Pool, worksp
 
 
 async def test_blackout_statements_avoid_sequential_scans(pool: Pool, many_finished: UUID) -> None:
-    scope = (None, uuid4(), None, None)
+    scope = ({"tags": ["shop"]}, None)
     held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *scope, many_finished, "a")
     held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *scope, many_finished, "a")
     batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *scope, uuid4())

@@ -15,6 +15,7 @@ from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next
 from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
 from runlane.registry.runs.explain import explain_job
+from runlane_sdk import Scope
 from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, enroll
@@ -31,7 +32,9 @@ async def add_window(
 ) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
         row = await create_window(
-            conn, NewWindow(workspace_id, when, target_id), AuditContext(name="me", reason="sale")
+            conn,
+            NewWindow(workspace_id, when, Scope(targets=[str(target_id)] if target_id else [])),
+            AuditContext(name="me", reason="sale"),
         )
     return row.id
 
@@ -96,7 +99,7 @@ async def test_tag_window_defers_matching_jobs_until_deleted(pool: Pool, workspa
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE targets SET tags = '{shop,eu}' WHERE value = 'a.test'")
     async with pool.acquire() as conn, conn.transaction():
-        request = NewWindow(workspace_id, OPEN, tag="shop")
+        request = NewWindow(workspace_id, OPEN, Scope(tags=["shop"]))
         row = await create_window(conn, request, AuditContext(name="me"))
 
     response = await host.claim(run.dispatches[0], "key", 10)
@@ -164,7 +167,7 @@ async def test_job_whose_target_lost_the_tag_is_due_when_the_window_is_removed(
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     await pool.execute("UPDATE targets SET tags = '{shop}'")
     async with pool.acquire() as conn, conn.transaction():
-        row = await create_window(conn, NewWindow(workspace_id, OPEN, tag="shop"), AuditContext())
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, Scope(tags=["shop"])), AuditContext())
         await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
@@ -186,7 +189,7 @@ async def test_cancel_window_releases_running_jobs_uncharged(
     await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], FakeResult())]))
     await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
     async with pool.acquire() as conn, conn.transaction():
-        request = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
+        request = NewWindow(workspace_id, OPEN, Scope(tags=["shop"]), policy=BlackoutPolicy.CANCEL)
         await create_window(conn, request, AuditContext(name="me"))
 
     preempted = [await interrupt_all(pool), await interrupt_all(pool)]
@@ -226,7 +229,9 @@ async def test_preemption_handles_second_window_after_oversized_chunk(
     async with pool.acquire() as conn, conn.transaction():
         await create_window(conn, NewWindow(workspace_id, OPEN, policy=BlackoutPolicy.CANCEL), AuditContext())
         await create_window(
-            conn, NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL), AuditContext()
+            conn,
+            NewWindow(workspace_id, OPEN, Scope(targets=["a.test"]), BlackoutPolicy.CANCEL),
+            AuditContext(),
         )
 
     # A single-process batch is released as a whole, so a chunk can exceed its size.
@@ -264,11 +269,13 @@ async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) 
         cross_tenant = await other_tenant.http.delete(path)
         removed = await owner.http.delete(path)
         target = await api.add_target(owner)
-        two = await owner.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
-        tag = (await owner.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
+        unknown = await owner.http.post("/v1/blackouts", json=once | {"scope": {"tags": ["shop"]}})
+        body = once | {"scope": {"targets": [target]}, "policy": "cancel"}
+        scoped = (await owner.http.post("/v1/blackouts", json=body)).json()
 
-    assert_problem(two, 422, "blackout.scope")
-    assert (tag["tag"], tag["policy"], created.json()["policy"]) == ("x", "cancel", "finish")
+    assert_problem(unknown, 404, "tag.not_found")
+    assert scoped["scope"]["targets"] == ["lab.test"]
+    assert (scoped["policy"], created.json()["policy"]) == ("cancel", "finish")
     assert created.status_code == 201
     assert (created.json()["weekdays"], created.json()["begins"], created.json()["reason"]) == (
         [1, 5],

@@ -2,7 +2,7 @@
 
 import random
 from pathlib import Path
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -12,8 +12,9 @@ from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.registry.policies import exclusions as policy_exclusions
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
-from runlane.scanning.tools.exclusions import ExclusionKind, parse_denied, parse_exclusion
+from runlane.scanning.tools.exclusions import infer_exclusion, parse_denied
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane_sdk import Scope as HostScope
 from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
@@ -32,13 +33,17 @@ async def exclude(pool: Pool, request: NewExclusion) -> int:
     return row.jobs
 
 
+def of_host(workspace_id: UUID | None, host: str, network: str | None = None) -> NewExclusion:
+    return NewExclusion(workspace_id, HostScope(hosts=[host]), network=network, allow_unknown_hosts=True)
+
+
 async def states(pool: Pool) -> list[tuple[str, str, str | None]]:
     return [tuple(row) for row in await pool.fetch(STATES)]
 
 
 async def test_excluded_targets_are_skipped_as_they_are_admitted(pool: Pool, workspace_id: UUID) -> None:
-    await exclude(pool, NewExclusion(workspace_id, ExclusionKind.HOST, "A.test."))
-    await exclude(pool, NewExclusion(None, ExclusionKind.DOMAIN, "b.test"))
+    await exclude(pool, of_host(workspace_id, "A.test."))
+    await exclude(pool, of_host(None, "*.b.test"))
 
     run = await dispatched_run(pool, workspace_id, RunShape(batches=1, jobs_each=3))
 
@@ -55,7 +60,7 @@ async def test_exclusion_created_after_dispatch_applies_at_claim(pool: Pool, wor
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
     await pool.execute(  # Simulate an exclusion committed during admission.
-        "INSERT INTO exclusions (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test')", workspace_id
+        "INSERT INTO exclusions (workspace_id, scope) VALUES ($1, $2)", workspace_id, {"hosts": ["*.a.test"]}
     )
 
     response = await host.claim(run.dispatches[0], "key", 10)
@@ -73,8 +78,8 @@ async def test_new_exclusion_skips_pending_and_cancels_running_jobs(pool: Pool, 
     host = await enroll(pool, workspace_id)
     running = (await host.claim(run.dispatches[0], "key", 10)).jobs[0].spec["host"]
 
-    ended = await exclude(pool, NewExclusion(workspace_id, ExclusionKind.DOMAIN, "test"))
-    again = await exclude(pool, NewExclusion(workspace_id, ExclusionKind.DOMAIN, "TEST"))
+    ended = await exclude(pool, of_host(workspace_id, "*.test"))
+    again = await exclude(pool, of_host(workspace_id, "*.TEST"))
 
     assert (ended, again) == (3, 0)
     found = {state[0]: state[1:] for state in await states(pool)}
@@ -87,8 +92,8 @@ async def test_target_exclusion_is_passed_only_to_its_jobs(pool: Pool, workspace
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
     target_id = await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'")
-    await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "22", target_id))
-    await exclude(pool, NewExclusion(None, ExclusionKind.NETWORK, "192.0.2.0/24"))
+    await exclude(pool, NewExclusion(workspace_id, HostScope(targets=[target_id]), 22))
+    await exclude(pool, of_host(None, "192.0.2.0/24"))
 
     response = await host.claim(run.dispatches[0], "key", 10)
 
@@ -121,10 +126,10 @@ async def test_network_exclusion_ignores_same_address_in_other_network(
     await pool.execute('UPDATE jobs SET spec = spec || \'{"host": "10.1.2.3"}\'')
     await pool.execute("UPDATE jobs j SET target_id = t.id FROM targets t WHERE t.network_id = j.network_id")
     host = await enroll(pool, workspace_id, network_id=sites["there"])
-    await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "22", network="there"))
-    await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "23"))
+    await exclude(pool, NewExclusion(workspace_id, port=22, network="there"))
+    await exclude(pool, NewExclusion(workspace_id, port=23))
 
-    ended = await exclude(pool, NewExclusion(workspace_id, ExclusionKind.HOST, "10.1.2.3", network="here"))
+    ended = await exclude(pool, of_host(workspace_id, "10.1.2.3", network="here"))
     response = await host.claim(run.dispatches[0], "key", 10)
 
     assert ended == len(response.jobs) == 1
@@ -146,56 +151,50 @@ async def test_sql_and_python_matching_agree(pool: Pool, workspace_id: UUID) -> 
         *(form.format(address) for address in v4[:6] for form in wrapped),
         *("2002:c000:0203::1", "2002:c000:203:4::", "2001:db8::7", "192.0.2.0/30", "192.0.0.0/22"),
     ]
-    exclusions = [
-        parse_exclusion(ExclusionKind(kind), value)
-        for kind, value in (
-            *(("domain", "a.test"), ("host", "test"), ("host", "2001:db8::7"), ("network", "0.0.0.0/0")),
-            *(("network", "192.0.2.0/24"), ("network", "192.0.1.4/30"), ("network", "::/0")),
-            *(("network", "2002:c000:200::/40"), ("network", "64:ff9b::/96")),
-        )
-    ]
+    entries = ["*.a.test", "test", "2001:db8::7", "0.0.0.0/0", "192.0.2.0/24", "192.0.1.4/30", "::/0"]
+    entries += ["2002:c000:200::/40", "64:ff9b::/96", f"::ffff:{v4[0]}"]
     sql = f"""
-SELECT {policy_exclusions.covers_sql("j")}
-FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id,
-             jsonb_build_object('host', $2::text) AS spec) j,
-     (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id,
-             $3::text AS kind, $4::text AS value) x
+SELECT ARRAY(SELECT host FROM exclusions x, (
+  SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id, NULL::uuid AS asset_id,
+         host, jsonb_build_object('host', host) AS spec FROM unnest($2::text[]) host) j
+WHERE {policy_exclusions.covers_sql("j")})
 """  # noqa: S608
 
-    for host in hosts:
-        for item in exclusions:
-            found = await pool.fetchval(sql, workspace_id, host, item.kind, item.value)
-            assert found == parse_denied((item.text,)).covers(host), (host, item)
+    for entry in entries:
+        await pool.execute("DELETE FROM exclusions")
+        await exclude(pool, of_host(workspace_id, entry))
+        async with pool.acquire() as conn:
+            lists = await policy_exclusions.get_deny_lists(conn, workspace_id, uuid4(), [], None)
+        expected = set(filter(parse_denied((infer_exclusion(entry).text,)).covers, hosts))
+        assert set(await pool.fetchval(sql, workspace_id, hosts)) == expected, entry
+        assert set(filter(parse_denied(tuple(lists[None])).covers, hosts)) == expected, entry
 
 
 async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_path: Path) -> None:
     async with api.caller("ours") as owner, api.caller("theirs") as other_tenant, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, api.settings)
-        added = await terminal.run(
-            "policy", "exclusion", "create", "--domain", "pay.example.com", "--reason", "fragile", "--json"
-        )
-        both = await terminal.run("policy", "exclusion", "create", "--domain", "a.test", "--port", "22")
+        create = ("policy", "exclusion", "create", "--host", "*.pay.example.com")
+        unknown = await terminal.run(*create)
+        added = await terminal.run(*create, "--allow-unknown-hosts", "--reason", "fragile", "--json")
+        empty = await owner.http.post("/v1/exclusions", json={})
         listed = await terminal.run("policy", "exclusion", "list", "--json")
         row = added.json
 
-        bad = await owner.http.post("/v1/exclusions", json={"kind": "network", "value": "10.0.0.1/8"})
+        bad = await owner.http.post("/v1/exclusions", json={"scope": {"hosts": ["10.0.0.1/8"]}})
         cross_tenant = await other_tenant.http.delete(f"/v1/exclusions/{row['id']}")
         no_target = await owner.http.post(
-            "/v1/exclusions", json={"kind": "port", "value": "22", "target_id": row["id"]}
+            "/v1/exclusions", json={"port": 22, "scope": {"targets": [row["id"]]}}
         )
-        refused = await owner.http.post("/v1/platform/exclusions", json={"kind": "port", "value": "22"})
+        refused = await owner.http.post("/v1/platform/exclusions", json={"port": 22})
         removed = await terminal.run("policy", "exclusion", "delete", str(row["id"]), "--json")
 
-    assert (row["kind"], row["value"], row["reason"], row["jobs"]) == (
-        "domain",
-        "pay.example.com",
-        "fragile",
-        0,
-    )
+    assert HostScope.model_validate(row["scope"]) == HostScope(hosts=["*.pay.example.com"])
+    assert (row["reason"], row["jobs"]) == ("fragile", 0)
     assert row["created_by"]
-    assert both.code == 2
+    assert "--allow-unknown-hosts" in unknown.err
+    assert_problem(empty, 422, "exclusion.empty")
     assert [item["id"] for item in get_field(listed.json, "items", list[Json])] == [row["id"]]
-    assert_problem(bad, 422, "exclusion.network")
+    assert_problem(bad, 422, "scope.host")
     assert_problem(cross_tenant, 404, "exclusion.not_found")
     assert_problem(no_target, 404, "target.not_found")
     assert_problem(refused, 403, "key.scope")
@@ -212,27 +211,31 @@ async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiHarn
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     async with api.caller("ours") as owner:
-        body = {"kind": "domain", "value": "*.mil", "reason": "law"}
+        body = {"scope": {"hosts": ["*.mil"]}, "reason": "law"}
         created = (await owner.http.post("/v1/platform/exclusions", json=body, headers=headers)).json()
+        tagged = await owner.http.post(
+            "/v1/platform/exclusions", json={"scope": {"tags": ["a"]}}, headers=headers
+        )
         seen = (await owner.http.get("/v1/exclusions")).json()["items"]
         lifted = await owner.http.delete(f"/v1/exclusions/{created['id']}")
         target = (await owner.http.post("/v1/targets", json={"value": "base.mil"})).json()["id"]
         run = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}, "targets": [target]}
         plan = (await owner.http.post("/v1/runs?plan=true", json=run)).json()
 
-    assert (created["workspace_id"], created["value"]) == (None, "mil")
+    assert (created["workspace_id"], created["scope"]["hosts"]) == (None, ["*.mil"])
     assert [item["id"] for item in seen] == [created["id"]]
+    assert_problem(tagged, 422, "scope.platform")
     assert_problem(lifted, 404, "exclusion.not_found")
     assert [(step["jobs"], step["skipped"]) for step in plan["steps"]] == [(0, {"out_of_scope": 1})]
 
 
 async def test_exclusions_are_bounded(pool: Pool, workspace_id: UUID) -> None:
     await pool.execute(
-        """INSERT INTO exclusions (workspace_id, kind, value)
-           SELECT $1, 'port', n::text FROM generate_series(1, $2::int) n""",
+        """INSERT INTO exclusions (workspace_id, port)
+           SELECT $1, n FROM generate_series(1, $2::int) n""",
         workspace_id,
         MAX_EXCLUSIONS,
     )
 
     with pytest.raises(Conflict, match="exclusion quota of 500"):
-        await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "65000"))
+        await exclude(pool, NewExclusion(workspace_id, port=65000))

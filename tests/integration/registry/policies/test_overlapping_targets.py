@@ -7,13 +7,12 @@ import pytest
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
-from runlane.inventory.targets.service import create_target
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window
 from runlane.registry.runs.exclusions import NewExclusion, create_exclusion
-from runlane.registry.runs.rescans import plan_rescan
-from runlane.scanning.tools.exclusions import ExclusionKind
+from runlane_sdk import Scope
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.rate_limits import claim_shares, create_batches, set_rate
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -32,13 +31,11 @@ async def test_policy_of_a_target_outside_the_run(pool: Pool, workspace_id: UUID
     period = OneOffPeriod(now - timedelta(days=1), now + timedelta(days=1))
     async with pool.acquire() as conn, conn.transaction():
         if policy == "blackout":
-            await create_window(conn, NewWindow(workspace_id, period, shop), AuditContext())
+            await create_window(conn, NewWindow(workspace_id, period, Scope(targets=[shop])), AuditContext())
         elif policy == "tag":
-            await create_window(conn, NewWindow(workspace_id, period, tag="shop"), AuditContext())
+            await create_window(conn, NewWindow(workspace_id, period, Scope(tags=["shop"])), AuditContext())
         else:
-            request = NewExclusion(
-                workspace_id, ExclusionKind(policy), HOST if policy == "host" else "22", shop
-            )
+            request = NewExclusion(workspace_id, Scope(targets=[shop]), 22 if policy == "port" else None)
             await create_exclusion(conn, request, AuditContext())
 
     response = await worker.claim(run.dispatches[0], "key", 10)
@@ -48,13 +45,9 @@ async def test_policy_of_a_target_outside_the_run(pool: Pool, workspace_id: UUID
     assert denied == ({HOST: [":22"]} if policy == "port" else {})
 
 
-async def test_rescan_keeps_the_rate_limit_of_an_outer_target(pool: Pool, workspace_id: UUID) -> None:
-    shop = await pool.fetchval(ADD_TARGET, workspace_id)
-    limit = "INSERT INTO rates (workspace_id, target_id, per_second) VALUES ($1, $2, 7)"
-    add_asset = """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
-                   VALUES ($1, $2, $3, now(), now()) RETURNING id"""
-    await pool.execute(limit, workspace_id, shop)
-    asset_id = await pool.fetchval(add_asset, workspace_id, shop, HOST)
-    async with pool.acquire() as conn, conn.transaction():
-        await create_target(conn, workspace_id, HOST)
-        assert (await plan_rescan(conn, workspace_id, asset_id)).rate_per_s == 7
+async def test_rate_limit_of_a_target_outside_the_run(pool: Pool, workspace_id: UUID) -> None:
+    (batch,) = await create_batches(pool, workspace_id, jobs=1)
+    await pool.execute("UPDATE jobs SET spec = spec || $1", {"host": HOST})
+    await set_rate(pool, workspace_id, 7, await pool.fetchval(ADD_TARGET, workspace_id))
+
+    assert await claim_shares(await enroll(pool, workspace_id), batch) == [7]

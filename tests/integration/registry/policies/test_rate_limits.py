@@ -230,11 +230,11 @@ async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
     api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     target = await api.add_target(caller)
-    body = {"per_second": 5, "target_id": target}
+    body = {"per_second": 5, "scope": {"targets": [target]}}
     first = await caller.http.put("/v1/rate-limits", json=body)
     again = await caller.http.put("/v1/rate-limits", json=body)
-    both = await caller.http.put("/v1/rate-limits", json=body | {"network_id": str(uuid4())})
-    missing = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "target_id": str(uuid4())})
+    no_network = await caller.http.put("/v1/rate-limits", json=body | {"network": "nowhere"})
+    missing = await caller.http.put("/v1/rate-limits", json=body | {"scope": {"targets": [str(uuid4())]}})
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
@@ -249,7 +249,7 @@ async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
         removed = await terminal.run("policy", "rate", "delete", first.json()["id"], "--json")
 
     assert first.json() == again.json()
-    assert_problem(both, 422, "request.invalid")
+    assert_problem(no_network, 404, "network.not_found")
     assert_problem(missing, 404, "target.not_found")
     assert_problem(cross_tenant, 404, "rate.not_found")
     assert_problem(
@@ -270,7 +270,7 @@ async def test_existing_rate_limit_can_be_updated_at_quota(
     api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "MAX_RATES", 1)
-    of_target = {"target_id": await api.add_target(caller)}
+    of_target = {"scope": {"targets": [await api.add_target(caller)]}}
     await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 5})
 
     changed = await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 6})

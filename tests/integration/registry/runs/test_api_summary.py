@@ -14,7 +14,9 @@ async def start_port_scan(api: ApiHarness, caller: Caller, target: str) -> str:
 
 
 async def test_summary_counts_excluded_and_cancelled_jobs(api: ApiHarness, caller: Caller) -> None:
-    await caller.http.post("/v1/exclusions", json={"kind": "network", "value": "127.9.0.0/31"})
+    await caller.http.post(
+        "/v1/exclusions", json={"scope": {"hosts": ["127.9.0.0/31"]}, "allow_unknown_hosts": True}
+    )
     run_id = await start_port_scan(api, caller, "127.9.0.0/27")
     await caller.http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "Wrong range"})
 

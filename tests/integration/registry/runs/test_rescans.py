@@ -97,7 +97,7 @@ async def test_retest_resolves_a_finding_only_with_evidence(
     assert await site.retest() == ("fixed", ExitCode.OK, "resolved")
     assert await site.retest() == ("fixed", ExitCode.OK, "resolved")
 
-    await site.run(f"policy exclusion create --network {HOST}/32")
+    await site.run(f"policy exclusion create --host {HOST}")
     assert await site.retest() == ("not_checked", ExitCode.RUN_FAILED, "resolved")
 
 

@@ -70,6 +70,20 @@ async def test_results_do_not_wait_for_another_step(harness: RunHarness) -> None
         assert await harness.wait_for_result(run_id) == "completed"
 
 
+async def test_results_do_not_wait_while_their_jobs_use_up_a_rate(harness: RunHarness) -> None:
+    harness = replace(harness, limits=replace(harness.limits, max_batch_size=1))
+    slow = OneSlowJob()
+    await harness.pool.execute(
+        "INSERT INTO rates (workspace_id, per_second) VALUES ($1, 100)", harness.workspace_id
+    )
+    async with harness.workers(), harness.host(slow.tool):
+        run_id = await harness.start(graph("dnsprobe", a=[]), count=4)
+        await harness.until("SELECT count(*) = 4 FROM jobs WHERE attempt = 1")
+        slow.open()
+
+        assert await harness.wait_for_result(run_id) == "completed"
+
+
 async def test_run_is_cancelled_while_results_wait(harness: RunHarness) -> None:
     slow = OneSlowJob()
     async with harness.workers(), harness.host(slow.tool):
