@@ -1,7 +1,8 @@
 """Base models and field types that several resources share. Times are UTC and ids are UUIDs."""
 
+from dataclasses import asdict
 from datetime import datetime
-from typing import Annotated, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, Self, TypeVar
 from uuid import UUID
 
 from fastapi import Query
@@ -16,7 +17,12 @@ from pydantic import (
 )
 
 from runlane.core.json_values import check_complexity, find_unstorable
+from runlane.inventory.scopes import name_scope
+from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
 from runlane_sdk.scope import Entries, Scope
+
+if TYPE_CHECKING:
+    from api.dependencies import Access
 
 ItemT = TypeVar("ItemT")
 
@@ -79,6 +85,54 @@ class ScopeParams(RequestModel):
 
 
 SCOPE_PARAMS: Final = set(ScopeParams.model_fields)
+
+_EventTypes = Annotated[
+    list[TypePattern],
+    Field(
+        max_length=MAX_TYPES,
+        description="Event types, or patterns such as `job.*`.",
+        examples=[["vulnerability.*"]],
+    ),
+]
+_MinSeverity = Annotated[MinSeverity | None, Field(description="Events without a severity meet no minimum.")]
+
+
+class EventFilterRequest(RequestModel):
+    """An event filter in a request body."""
+
+    types: _EventTypes = []  # pydantic copies it.
+    min_severity: _MinSeverity = None
+    scope: Scope = Field(default_factory=Scope)
+
+    @property
+    def filter(self) -> EventFilter:
+        return EventFilter(types=tuple(self.types), min_severity=self.min_severity, scope=self.scope)
+
+
+class EventFilterParams(ScopeParams):
+    """An event filter as query parameters or form fields."""
+
+    type: _EventTypes = []  # pydantic copies it.
+    min_severity: _MinSeverity = None
+
+    @property
+    def filter(self) -> EventFilter:
+        return EventFilter(types=tuple(self.type), min_severity=self.min_severity, scope=self.scope)
+
+
+class EventFilterResponse(ResponseModel):
+    """The base of the resources that have an event filter."""
+
+    types: tuple[str, ...]
+    min_severity: MinSeverity | None
+    scope: Scope
+
+    @classmethod
+    async def of(cls, access: "Access", row: Any, **extra: object) -> Self:
+        """Convert a dataclass with a resolved `filter`."""
+        scope = await name_scope(access.conn, access.workspace_id, row.filter.scope)
+        return cls.model_validate({**asdict(row), **dict(row.filter), "scope": scope, **extra})
+
 
 NetworkRef = Annotated[
     Annotated[Printable, StringConstraints(min_length=1, max_length=100)] | None,

@@ -15,17 +15,18 @@ from uuid import UUID, uuid4
 
 from benchmarks.report import Bound
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.rules import NewRule
+from runlane.alerts.notifications.model import RoutingRule
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.bus.checkpoints import get_bus_status
-from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity, envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
+from runlane_sdk import EventFilter
 
 RECIPIENTS: Final = ("ann", "ben")
 PUBLISH_INTERVAL_S: Final = 0.5
@@ -224,8 +225,8 @@ async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UU
     for name in RECIPIENTS:
         request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, request, pepper)
-    rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=RECIPIENTS)
-    await rules.save_rule(conn, rule, AuditContext())
+    rule = RoutingRule("all", EventFilter(), recipients=RECIPIENTS)
+    await rules.save_rule(conn, workspace_id, rule, AuditContext())
 
 
 def _p95(values: Sequence[float]) -> float:

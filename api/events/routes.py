@@ -28,16 +28,17 @@ from runlane.bridge.bus import checkpoints, dead_letters
 from runlane.bridge.bus import queries as bus_queries
 from runlane.core.errors import NotFound
 from runlane.db.pagination import MAX_LIMIT
+from runlane.inventory.event_filters import search_events
 
 router = create_router("events")
 
 SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence number of the event.")]
 
 
-@router.get("/events")
+@router.get("/events", responses=problems(NotFound))
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
     """List events, newest first. Events are kept for 7 days, or longer if they belong to the audit log."""
-    page = await bus_queries.list_events(access.conn, access.workspace_id, query.filters, query.page)
+    page = await search_events(access.conn, access.workspace_id, query.filter, query.search, query.page)
     return EventPage.model_validate(page)
 
 
@@ -47,12 +48,12 @@ async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
     return Event.model_validate(await bus_queries.get_event(access.conn, access.workspace_id, sequence))
 
 
-@router.get("/platform/events")
+@router.get("/platform/events", responses=problems(NotFound))
 async def list_platform_events(
     access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """List events across workspaces. Requires a platform key."""
-    page = await bus_queries.list_events(access.conn, query.workspace, query.filters, query.page)
+    page = await search_events(access.conn, query.workspace, query.filter, query.search, query.page)
     return EventPage.model_validate(page)
 
 

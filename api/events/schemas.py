@@ -7,9 +7,9 @@ from uuid import UUID
 from pydantic import Field
 
 from api.dependencies import PageQuery
-from api.schemas import ReasonRequest, ResponseModel, Timestamp
+from api.schemas import EventFilterParams, ReasonRequest, ResponseModel, Timestamp
 from runlane.bridge.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
-from runlane.bridge.bus.queries import EventFilter
+from runlane.bridge.bus.queries import EventSearch
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]
@@ -92,17 +92,16 @@ class UnroutableEntry(ResponseModel):
     created_at: datetime
 
 
-class EventsQuery(PageQuery):
+class EventsQuery(PageQuery, EventFilterParams):
     """Filters and pagination for events."""
 
-    type: EventType | None = Field(None, description="Filter by event type.")
     subject: Subject | None = Field(None, description="Filter by subject, such as `run/<id>`.")
     since: Timestamp | None = Field(None, description="Only events recorded at or after this time.")
     until: Timestamp | None = Field(None, description="Only events recorded before this time.")
 
     @property
-    def filters(self) -> EventFilter:
-        return EventFilter(self.type, self.subject, self.since, self.until)
+    def search(self) -> EventSearch:
+        return EventSearch(None, self.subject, self.since, self.until)
 
 
 class PlatformEventsQuery(EventsQuery):
@@ -129,7 +128,10 @@ class EventPage(ResponseModel):
     """One page of events."""
 
     items: list[Event]
-    next: str | None = Field(description="Pass as `after` to get the next page; null on the last page.")
+    next: str | None = Field(
+        description="Pass as `after` to get the next page; null on the last page. With a scope or a minimum "
+        "severity, earlier pages can be short or empty."
+    )
     complete_after: int = Field(
         description=(
             "All events after this sequence number can be listed and replayed. Earlier events are "

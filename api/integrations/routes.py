@@ -29,8 +29,11 @@ from runlane.alerts.integrations.model import IntegrationKind, list_presets
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.transports.masking import mask_config
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
+from runlane.bridge.events.filters import list_types
 from runlane.core.errors import Conflict, Invalid, NotFound, PreconditionRequired, Stale
+from runlane.inventory import scopes
 from runlane.workspaces.api_keys import Scope
+from runlane_sdk.event_filter import EventFilter
 
 router = create_router("integrations")
 
@@ -42,10 +45,12 @@ DeliveryId = Annotated[UUID, Path(description="The delivery's ID.")]
 async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
     """List integrations, sorted by `created_at` or `name`."""
     page = await service.list_integrations(access.conn, access.workspace_id, query.page)
-    return PageOf[Integration](items=[_mask_for_readers(access, row) for row in page.items], next=page.next)
+    return PageOf[Integration](
+        items=[await _mask_for_readers(access, row) for row in page.items], next=page.next
+    )
 
 
-@router.post("/integrations", status_code=201, responses=problems(Conflict))
+@router.post("/integrations", status_code=201, responses=problems(NotFound, Conflict))
 async def create_integration(
     access: WriteIntegrations, resources: AppResources, body: NewIntegration, response: Response
 ) -> IntegrationWithKey:
@@ -53,16 +58,14 @@ async def create_integration(
     secrets = _unwrap(body.secrets)
     resources.transports[body.kind].validate(body.config, secrets)
     key = generate_signing_key() if body.kind is IntegrationKind.WEBHOOK else None
+    event_filter = EventFilter(**_apply_preset(body.kind, body, body.scope))
     request = service.NewIntegration(
-        access.workspace_id,
-        secrets=secrets,
-        signing_key=key,
-        **_apply_preset(body.kind, body),
+        access.workspace_id, body.kind, body.name, body.config, secrets, event_filter, body.is_ordered, key
     )
     row = await service.create_integration(
         access.conn, request, resources.keyring, access.audit_context(body.reason)
     )
-    return _with_signing_key(response, row, key)
+    return await _with_signing_key(access, response, row, key)
 
 
 @router.get("/integrations/{integration_id}", responses=problems(NotFound))
@@ -75,7 +78,7 @@ async def get_integration(
     `integrations:write`.
     """
     row = await service.get_integration(access.conn, _ref(access, integration_id))
-    return with_etag(response, _mask_for_readers(access, row))
+    return with_etag(response, await _mask_for_readers(access, row))
 
 
 @router.patch(
@@ -94,13 +97,14 @@ async def update_integration(
     secrets = None if body.secrets is None else _unwrap(body.secrets)
     row = await service.get_integration(access.conn, ref)
     resources.transports[row.kind].validate(row.config if body.config is None else body.config, secrets)
+    event_filter = _apply_preset(row.kind, body, row.filter.scope)
     changes = service.IntegrationUpdate(
-        parse_if_match(if_match), secrets=secrets, **_apply_preset(row.kind, body)
+        parse_if_match(if_match), body.name, body.config, secrets, event_filter, body.is_ordered
     )
     row = await service.update_integration(
         access.conn, ref, changes, resources.keyring, access.audit_context(None)
     )
-    return with_etag(response, Integration.model_validate(row))
+    return with_etag(response, await Integration.of(access, row))
 
 
 @router.delete("/integrations/{integration_id}", responses=problems(NotFound))
@@ -111,7 +115,7 @@ async def delete_integration(
     row = await service.delete_integration(
         access.conn, _ref(access, integration_id), access.audit_context(reason)
     )
-    return Integration.model_validate(row)
+    return await Integration.of(access, row)
 
 
 @router.post("/integrations/{integration_id}/disable", responses=problems(NotFound))
@@ -123,7 +127,7 @@ async def disable_integration(
     While it is disabled, its messages are not sent and are recorded as skipped.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
-    return Integration.model_validate(await service.disable_integration(access.conn, ref, audit))
+    return await Integration.of(access, await service.disable_integration(access.conn, ref, audit))
 
 
 @router.post("/integrations/{integration_id}/enable", responses=problems(NotFound))
@@ -136,7 +140,7 @@ async def enable_integration(
     after the first success.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
-    return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
+    return await Integration.of(access, await service.enable_integration(access.conn, ref, audit))
 
 
 @router.post("/integrations/{integration_id}/rotate", responses=problems(NotFound, Conflict))
@@ -148,7 +152,7 @@ async def rotate_signing_key(
     row = await service.rotate_signing_key(
         access.conn, ref, key, resources.keyring, access.audit_context(None)
     )
-    return _with_signing_key(response, row, key)
+    return await _with_signing_key(access, response, row, key)
 
 
 @router.post("/integrations/{integration_id}/test", status_code=202, responses=problems(NotFound, Conflict))
@@ -184,7 +188,7 @@ async def backfill_integration(
 
     One request queues a limited number of events. Repeat the request to queue the next ones.
     """
-    filters = replay.BackfillFilter(body.since, body.until, body.events)
+    filters = replay.BackfillFilter(body.since, body.until, body.filter)
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
     return ReplayedDeliveries.model_validate(await replay.backfill(access.conn, ref, filters, audit))
 
@@ -232,31 +236,35 @@ def _unwrap(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
     return {name: value.get_secret_value() for name, value in secrets.items()}
 
 
-def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
+async def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
     """Mask an integration's URLs unless the caller has the scope `integrations:write`.
 
     The path or query string of a URL may contain a credential.
     """
     if not access.principal.has(Scope.INTEGRATIONS_WRITE):
         row = replace(row, config=mask_config(row.config))
-    return Integration.model_validate(row)
+    return await Integration.of(access, row)
 
 
-def _with_signing_key(response: Response, row: service.IntegrationRow, key: str | None) -> IntegrationWithKey:
-    return with_etag(response, IntegrationWithKey(**asdict(row), signing_key=key))
+async def _with_signing_key(
+    access: Access, response: Response, row: service.IntegrationRow, key: str | None
+) -> IntegrationWithKey:
+    return with_etag(response, await IntegrationWithKey.of(access, row, signing_key=key))
 
 
-def _apply_preset(kind: IntegrationKind, body: NewIntegration | IntegrationPatch) -> dict[str, Any]:
-    """Return a request's settings, with the preset's filter where the request gives none."""
-    values, presets = body.model_dump(exclude={"secrets", "reason", "preset"}), list_presets(kind)
+def _apply_preset(
+    kind: IntegrationKind, body: NewIntegration | IntegrationPatch, scope: scopes.Scope
+) -> dict[str, Any]:
+    """Return the fields of the event filter that a request or its preset sets. `scope` is the current one."""
+    given = {name: value for name, value in body.filter if name in body.model_fields_set}
     if body.preset is None:
-        return values
-    if body.preset not in presets:
+        return given
+    if body.preset not in (presets := list_presets(kind)):
         detail = f"A {kind} integration cannot use the preset '{body.preset}'. Use {', '.join(presets)}."
-        raise Invalid(detail, code="integration.events", fields={"preset": detail})
+        raise Invalid(detail, code="integration.preset", fields={"preset": detail})
     preset = presets[body.preset]
-    severity = body.min_severity if "min_severity" in body.model_fields_set else None
-    return values | {
-        "events": body.events or list(preset.events),
-        "min_severity": severity or preset.min_severity,
-    }
+    values = {"min_severity": preset.min_severity} | given
+    # The request's own conditions may rule out some of the preset's types. That is no error unless it is all.
+    conditions: dict[str, Any] = {"scope": scope} | values
+    types = tuple(each for each in preset.types if list_types(EventFilter(**conditions | {"types": (each,)})))
+    return values | {"types": body.filter.types or types or preset.types}

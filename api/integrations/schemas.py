@@ -7,11 +7,18 @@ from uuid import UUID
 
 from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
-from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, Timestamp
+from api.schemas import (
+    EventFilterRequest,
+    EventFilterResponse,
+    JsonObject,
+    Printable,
+    ReasonRequest,
+    ResponseModel,
+    Timestamp,
+)
 from runlane.alerts.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind, Preset
 from runlane.bridge.events import Severity
 
-MAX_ENTRIES = 100
 MAX_SECRETS = 50
 MAX_SECRET = 8_192
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
@@ -23,12 +30,6 @@ def _reject_unstorable(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
     return secrets
 
 
-def _reject_none(severity: Severity) -> Severity:
-    if severity is Severity.NONE:
-        raise ValueError("The minimum severity cannot be 'none'. Use 'info' to include routine events.")
-    return severity
-
-
 IntegrationName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 Secrets = Annotated[
     dict[
@@ -37,25 +38,16 @@ Secrets = Annotated[
     AfterValidator(_reject_unstorable),
     Field(max_length=MAX_SECRETS, description="Credentials by name, depending on the kind. Never returned."),
 ]
-Events = Annotated[
-    list[Annotated[Printable, StringConstraints(min_length=1, max_length=80)]],
-    Field(
-        max_length=MAX_ENTRIES,
-        description="Event types or patterns such as `asset.*`. Empty selects the outbound events.",
-        examples=[["vulnerability.*", "workflow.run.failed"]],
-    ),
-]
-MinSeverity = Annotated[Severity, AfterValidator(_reject_none)]
 PresetChoice = Annotated[
     Preset | None,
     Field(
-        description="Sets `events` and `min_severity`, unless you give them too. `urgent-findings` selects "
+        description="Sets `types` and `min_severity`, unless you give them too. `urgent-findings` selects "
         "new high and critical findings."
     ),
 ]
 
 
-class NewIntegration(ReasonRequest):
+class NewIntegration(ReasonRequest, EventFilterRequest):
     """An integration to create."""
 
     kind: IntegrationKind
@@ -67,35 +59,29 @@ class NewIntegration(ReasonRequest):
     )
     secrets: Secrets = Field(default_factory=dict)
     preset: PresetChoice = None
-    events: Events = Field(default_factory=list)
-    min_severity: MinSeverity = Severity.INFO
     is_ordered: bool = Field(
         default=False,
         description="Deliver one event at a time in bus order. A failing delivery blocks later ones.",
     )
 
 
-class IntegrationPatch(RequestModel):
+class IntegrationPatch(EventFilterRequest):
     """Changes to an integration. Omitted fields are kept; `secrets` replaces all secrets."""
 
     name: IntegrationName | None = None
     config: JsonObject | None = None
     secrets: Secrets | None = None
     preset: PresetChoice = None
-    events: Events | None = None
-    min_severity: MinSeverity | None = None
     is_ordered: bool | None = None
 
 
-class Integration(ResponseModel):
+class Integration(EventFilterResponse):
     """An integration, and whether recent deliveries to it have succeeded."""
 
     id: UUID
     kind: IntegrationKind
     name: str
     config: JsonObject
-    events: list[str]
-    min_severity: Severity
     is_ordered: bool
     status: str = Field(description="Either `active` or `disabled`.")
     disabled_reason: str | None = Field(
@@ -127,12 +113,11 @@ class ReplayRequest(ReasonRequest):
     state: DeliveryState | None = Field(default=None, description="Replay only deliveries in this state.")
 
 
-class BackfillRequest(ReasonRequest):
+class BackfillRequest(ReasonRequest, EventFilterRequest):
     """A request to send an integration the events that occurred before it was created."""
 
     since: Timestamp = Field(description="Deliver up to 1,000 events that occurred since this time.")
     until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
-    events: Events = Field(default_factory=list)
 
 
 class ReplayedDeliveries(ResponseModel):

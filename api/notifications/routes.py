@@ -21,8 +21,7 @@ from api.notifications.schemas import (
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery
-from runlane.alerts.notifications import rules, service
-from runlane.alerts.notifications.model import MuteScope
+from runlane.alerts.notifications import model, rules, service
 from runlane.core.errors import Conflict, NotFound
 
 router = create_router("notifications")
@@ -69,17 +68,15 @@ async def mark_notifications_unread(access: ReadNotifications, body: MarkRequest
 async def list_notification_rules(access: ReadNotifications) -> Items[NotificationRule]:
     """List the workspace's notification rules."""
     rows = await rules.list_rules(access.conn, access.workspace_id)
-    return Items[NotificationRule].model_validate({"items": rows})
+    return Items(items=[await NotificationRule.of(access, row) for row in rows])
 
 
 @router.put("/notifications/rules", responses=problems(NotFound, Conflict))
 async def save_notification_rule(access: WriteNotifications, body: NewNotificationRule) -> NotificationRule:
     """Create a notification rule, or replace the rule with the same name."""
-    fields = body.model_dump(exclude={"severity", "reason"})
-    rule = rules.NewRule(access.workspace_id, min_severity=body.severity, **fields)
-    return NotificationRule.model_validate(
-        await rules.save_rule(access.conn, rule, access.audit_context(body.reason))
-    )
+    rule = model.RoutingRule(body.name, body.filter, tuple(body.recipients), body.enabled)
+    row = await rules.save_rule(access.conn, access.workspace_id, rule, access.audit_context(body.reason))
+    return await NotificationRule.of(access, row)
 
 
 @router.delete("/notifications/rules/{rule_id}", responses=problems(NotFound))
@@ -91,30 +88,31 @@ async def delete_notification_rule(
     A rule named `default` overrides the built-in default rule. Deleting it restores the built-in rule.
     """
     row = await rules.delete_rule(access.conn, access.workspace_id, rule_id, access.audit_context(reason))
-    return NotificationRule.model_validate(row)
+    return await NotificationRule.of(access, row)
 
 
 @router.get("/notifications/mutes")
 async def list_mutes(access: ReadNotifications) -> Items[Mute]:
     """List the active mutes."""
-    return Items[Mute].model_validate({"items": await rules.list_mutes(access.conn, access.workspace_id)})
+    rows = await rules.list_mutes(access.conn, access.workspace_id)
+    return Items(items=[await Mute.of(access, row) for row in rows])
 
 
 @router.post("/notifications/mutes", status_code=201, responses=problems(NotFound, Conflict))
 async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
-    """Temporarily suppress the workspace's notifications that match one rule, event type or target."""
-    scope = MuteScope(body.rule, body.type, body.target_id)
-    request = rules.NewMute(access.workspace_id, scope, timedelta(seconds=body.for_s))
-    return Mute.model_validate(
-        await rules.create_mute(access.conn, request, access.audit_context(body.reason))
+    """Temporarily suppress the workspace's notifications that match a rule, an event filter or both."""
+    mute, audit = model.Mute(body.rule, body.filter), access.audit_context(body.reason)
+    row = await rules.create_mute(
+        access.conn, access.workspace_id, mute, timedelta(seconds=body.for_s), audit
     )
+    return await Mute.of(access, row)
 
 
 @router.delete("/notifications/mutes/{mute_id}", responses=problems(NotFound))
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> Mute:
     """End a mute early."""
     row = await rules.delete_mute(access.conn, access.workspace_id, mute_id, access.audit_context(reason))
-    return Mute.model_validate(row)
+    return await Mute.of(access, row)
 
 
 async def _mark(access: Access, body: MarkRequest, *, is_read: bool) -> MarkResult:

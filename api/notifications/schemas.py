@@ -7,13 +7,19 @@ from uuid import UUID
 from pydantic import Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
-from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
+from api.schemas import (
+    EventFilterRequest,
+    EventFilterResponse,
+    Name,
+    Printable,
+    ReasonRequest,
+    RequestModel,
+    ResponseModel,
+)
 from runlane.alerts.messages.model import DigestEntry
 from runlane.bridge.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
-EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$", max_length=100)]
-MinSeverity = Annotated[Severity, Field(description="The lowest severity to notify about, from `info`.")]
 
 
 class Notification(ResponseModel):
@@ -74,15 +80,10 @@ class MarkResult(ResponseModel):
     changed: int
 
 
-class NewNotificationRule(ReasonRequest):
+class NewNotificationRule(ReasonRequest, EventFilterRequest):
     """A notification rule to create or replace."""
 
     name: RuleName = Field(description="The name `default` replaces the built-in rule.")
-    types: list[EventType] = Field(
-        default_factory=list, max_length=50, description="Event types or dotted prefixes. Empty selects all."
-    )
-    severity: MinSeverity = Severity.MEDIUM
-    target_id: UUID | None = Field(default=None, description="Match only events about this target.")
     recipients: list[Name] = Field(
         default_factory=list,
         max_length=100,
@@ -90,21 +91,12 @@ class NewNotificationRule(ReasonRequest):
     )
     enabled: bool = True
 
-    @model_validator(mode="after")
-    def _check_severity(self) -> Self:
-        if self.severity is Severity.NONE:
-            raise ValueError("Events of severity 'none' never create notifications. Use 'info' or higher.")
-        return self
 
-
-class NotificationRule(ResponseModel):
+class NotificationRule(EventFilterResponse):
     """A rule that says which events cause notifications, and who receives them."""
 
     id: UUID | None = Field(description="Null for the built-in default rule.")
     name: str
-    types: list[str]
-    severity: Severity = Field(validation_alias="min_severity")
-    target_id: UUID | None
     recipients: list[str]
     enabled: bool
     created_by: str | None
@@ -112,28 +104,24 @@ class NotificationRule(ResponseModel):
     updated_at: datetime | None
 
 
-class NewMute(ReasonRequest):
-    """A request to suppress notifications temporarily, for exactly one rule, event type or target."""
+class NewMute(ReasonRequest, EventFilterRequest):
+    """A request to suppress notifications temporarily: those that match `rule` and the event filter."""
 
     rule: RuleName | None = Field(default=None, description="The name of a notification rule.")
-    type: EventType | None = Field(default=None, description="An event type or dotted prefix.")
-    target_id: UUID | None = None
     for_s: int = Field(ge=60, le=2_592_000, description="The duration in seconds.")
 
     @model_validator(mode="after")
-    def _check_scope(self) -> Self:
-        if sum(value is not None for value in (self.rule, self.type, self.target_id)) != 1:
-            raise ValueError("Choose what to mute: set exactly one of `rule`, `type` and `target_id`.")
+    def _check_selection(self) -> Self:
+        if not (self.rule or self.filter):
+            raise ValueError("Choose what to mute: set `rule`, `types`, `min_severity` or `scope`.")
         return self
 
 
-class Mute(ResponseModel):
+class Mute(EventFilterResponse):
     """A temporary suppression of notifications."""
 
     id: UUID
     rule: str | None
-    type: str | None
-    target_id: UUID | None
     until: datetime
     reason: str | None
     created_by: str | None

@@ -56,11 +56,11 @@ class FeedSubscriber:
     is_closed: bool = False
 
     def push(self, item: FeedItem) -> None:
-        """Queue an event or notification for this client if it matches the client's filter.
+        """Queue an event or notification for this client.
 
         If the queue is full, the subscription is closed instead.
         """
-        if self.is_closed or item.position <= self.start or not self.feed_filter.matches(item):
+        if self.is_closed or item.position <= self.start:
             return
         if self.items.qsize() >= MAX_BACKLOG:
             self.close(CloseReason.RESYNC)
@@ -177,7 +177,12 @@ class FeedHub:
             while self._position < last:
                 chunk_end = min(last, self._position + CHUNK_SIZE)
                 items = await self.feed.read(conn, self._position + 1, chunk_end)
-                for item in items:
-                    for subscriber in self._subscribers:
+                selected: dict[FeedSubscriber, list[FeedItem]] = {}
+                # More clients can subscribe while a filter's scope is being looked up.
+                while pending := self._subscribers - selected.keys():
+                    for subscriber in pending:
+                        selected[subscriber] = await subscriber.feed_filter.select(conn, items)
+                for subscriber, found in selected.items():
+                    for item in found:
                         subscriber.push(item)
                 self._position = chunk_end

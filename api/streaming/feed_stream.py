@@ -63,8 +63,9 @@ class FeedStream:
             last = min(until, first + CHUNK_SIZE - 1)
             async with self.resources.transaction(self.feed_filter.workspace_id) as conn:
                 items = await self.hub.feed.read(conn, first, last, self.feed_filter)
-            if events := [self._encode(item) for item in items if self.feed_filter.matches(item)]:
-                yield b"".join(events)
+                items = await self.feed_filter.select(conn, items)
+            if items:
+                yield b"".join(map(self._encode, items))
         yield format_sse_event(id=str(until))
 
     async def _stream_live(self, subscriber: FeedSubscriber, ends_at: float) -> AsyncIterator[bytes]:

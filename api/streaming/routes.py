@@ -6,20 +6,22 @@ from uuid import UUID
 
 from fastapi import Header, Path, Query, Request
 from fastapi.responses import StreamingResponse
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
 from api.authentication import get_principal
 from api.dependencies import AppResources, JobReaderAccess, caller_with, require_workspace
 from api.problems import Responses, problems
 from api.resources import Resources
 from api.routers import create_router
+from api.schemas import EventFilterParams
 from api.streaming.feed_hub import FeedHub
 from api.streaming.feed_stream import FeedStream, resync_event
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream, encode_event
 from runlane.alerts.notifications.feeds import FeedFilter
-from runlane.bridge.events import Severity
+from runlane.alerts.notifications.model import NOTIFYING_TYPES
 from runlane.core.errors import Conflict, NotFound, Unavailable
+from runlane.inventory.event_filters import resolve_filter
 from runlane.workspaces.api_keys import Principal, Scope, is_key_active
 
 router = create_router()
@@ -32,17 +34,9 @@ LastEventId = Annotated[
 ]
 
 
-class FeedQuery(BaseModel):
+class FeedQuery(EventFilterParams):
     """The filters and the starting position for streaming events or notifications."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    type: list[str] = Field(
-        default_factory=list,
-        max_length=20,
-        description="Event types or type prefixes to include, such as `job` or `workflow.run`.",
-    )
-    severity: Severity = Field(default=Severity.NONE, description="Minimum severity.")
     last_event_id: str | None = Field(
         default=None, max_length=100, description="Used when the `Last-Event-ID` header is absent."
     )
@@ -55,7 +49,7 @@ FeedParams = Annotated[FeedQuery, Query()]
     "/events/stream",
     tags=["events"],
     response_class=StreamingResponse,
-    responses=_EVENT_STREAM | problems(Conflict, Unavailable),
+    responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def stream_events(
     principal: Annotated[Principal, caller_with(Scope.EVENTS_READ)],
@@ -68,9 +62,9 @@ async def stream_events(
     Reconnect with the last event id to continue without gaps or duplicates. If the missed events have expired
     or are too many to replay, the server sends a `resync` event instead.
     """
-    feed_filter = FeedFilter(
-        require_workspace(principal, Scope.EVENTS_READ), None, tuple(query.type), query.severity
-    )
+    workspace_id = require_workspace(principal, Scope.EVENTS_READ)
+    async with resources.transaction(workspace_id) as conn:
+        feed_filter = FeedFilter(workspace_id, None, await resolve_filter(conn, workspace_id, query.filter))
     return _stream(principal, resources, resources.events, feed_filter, _parse_position(last_event_id, query))
 
 
@@ -78,7 +72,7 @@ async def stream_events(
     "/notifications/stream",
     tags=["notifications"],
     response_class=StreamingResponse,
-    responses=_EVENT_STREAM | problems(Conflict, Unavailable),
+    responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def stream_notifications(
     principal: Annotated[Principal, caller_with(Scope.NOTIFICATIONS_READ)],
@@ -92,7 +86,9 @@ async def stream_notifications(
     cannot be replayed, it receives `resync` and should fetch them with `GET /v1/notifications`.
     """
     workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
-    feed_filter = FeedFilter(workspace_id, principal.inbox, tuple(query.type), query.severity)
+    async with resources.transaction(workspace_id) as conn:
+        events = await resolve_filter(conn, workspace_id, query.filter, NOTIFYING_TYPES, "An inbox")
+    feed_filter = FeedFilter(workspace_id, principal.inbox, events)
     return _stream(
         principal, resources, resources.notifications, feed_filter, _parse_position(last_event_id, query)
     )

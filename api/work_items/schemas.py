@@ -16,6 +16,7 @@ from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY, ReleaseKey
+from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import KIND_NAME, MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, PRIORITIES, QUEUE_NAME
 
 
@@ -299,7 +300,9 @@ class WorkKindInfo(ResponseModel):
     name: str
     application: str | None = Field(description="The owner of the kind, or null if it is built in.")
     cron: str | None
-    on: list[str] = Field(description="The event types for which items are enqueued.")
+    on: list[str | EventFilter] = Field(
+        description="The event types and filters for which items are enqueued."
+    )
     queue: str
     priority: int
     lease_s: float

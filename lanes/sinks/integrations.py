@@ -4,13 +4,17 @@ A Temporal workflow sends the queued events later. Tasks that subscribe to them 
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from lanes.consumer.sink import Sink
 from runlane.alerts.integrations import deliveries
 from runlane.bridge.events import BusEvent, Lane
 from runlane.bridge.events.policy import is_deliverable
 from runlane.db.connection import Connection
+from runlane.inventory.event_filters import locate_events
 from runlane.work import triggers
+
+_locate = partial(locate_events, has_names=True)
 
 
 class IntegrationsSink(Sink):
@@ -25,9 +29,8 @@ class IntegrationsSink(Sink):
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         """Return only the events for which there was already an integration or a task when they occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
-        for_tasks = {
-            event.envelope.id for event, _ in await triggers.match_events(conn, triggers.from_bus(events))
-        }
+        pairs = await triggers.match_events(conn, triggers.from_bus(events), _locate)
+        for_tasks = {event.envelope.id for event, _ in pairs}
         return [
             e
             for e in events
@@ -37,4 +40,4 @@ class IntegrationsSink(Sink):
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await deliveries.enqueue_deliveries(conn, [deliveries.OutboundEvent(event) for event in events])
-        await triggers.enqueue_for_events(conn, triggers.from_bus(events))
+        await triggers.enqueue_for_events(conn, triggers.from_bus(events), _locate)

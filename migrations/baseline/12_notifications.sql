@@ -4,32 +4,26 @@ CREATE TABLE notification_rules (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
-  event_types text[] NOT NULL DEFAULT '{}' CHECK (cardinality(event_types) <= 50),
-  min_severity text NOT NULL CHECK (min_severity IN ('info', 'low', 'medium', 'high', 'critical')),
-  target_id uuid,
+  filter jsonb NOT NULL DEFAULT '{}',
   recipients text[] NOT NULL DEFAULT '{}' CHECK (cardinality(recipients) <= 100),
   enabled boolean NOT NULL DEFAULT true,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   updated_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE (workspace_id, name),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+  UNIQUE (workspace_id, name)
 );
-COMMENT ON COLUMN notification_rules.event_types IS 'Types or prefixes; empty matches all.';
 COMMENT ON COLUMN notification_rules.recipients IS 'API key names; empty means all readers.';
 
 CREATE TABLE notification_mutes (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   rule text CHECK (length(rule) BETWEEN 1 AND 100),
-  event_type text CHECK (length(event_type) BETWEEN 1 AND 100),
-  target_id uuid,
+  filter jsonb NOT NULL DEFAULT '{}',
   until timestamptz NOT NULL,
   reason text,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  CHECK (num_nonnulls(rule, event_type, target_id) = 1),
-  FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
+  CHECK (rule IS NOT NULL OR filter <> '{}')
 );
 COMMENT ON COLUMN notification_mutes.rule IS 'Rule name, because the default rule has no row.';
 CREATE INDEX notification_mutes_list ON notification_mutes (workspace_id, until);

@@ -7,9 +7,7 @@ CREATE TABLE integrations (
     CHECK (kind IN ('webhook', 'slack', 'teams', 'discord', 'telegram', 'email', 'github', 'jira', 'linear')),
   name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
   config jsonb NOT NULL,
-  events text[] NOT NULL DEFAULT '{}',
-  min_severity text NOT NULL DEFAULT 'info'
-    CHECK (min_severity IN ('info', 'low', 'medium', 'high', 'critical')),
+  filter jsonb NOT NULL DEFAULT '{}',
   is_ordered boolean NOT NULL DEFAULT false,
   status text NOT NULL DEFAULT 'active' CHECK (status IN ('active', 'disabled')),
   disabled_reason text CHECK (disabled_reason IN ('manual', 'gone', 'failing')),
@@ -28,7 +26,6 @@ CREATE TABLE integrations (
   CHECK ((status = 'disabled') = (disabled_reason IS NOT NULL)),
   CHECK ((failures = 0) = (failing_since IS NULL))
 );
-COMMENT ON COLUMN integrations.events IS 'Types or domain.* patterns; empty matches all.';
 COMMENT ON COLUMN integrations.failures IS 'Consecutive failed attempts.';
 COMMENT ON COLUMN integrations.is_probing IS 'Re-enabled, with no successful delivery since.';
 COMMENT ON COLUMN integrations.paused_until IS 'Back-off after failures; a success clears it.';
@@ -107,6 +104,15 @@ CREATE TABLE delivery_attempts (
   PRIMARY KEY (delivery_id, attempt),
   FOREIGN KEY (workspace_id, delivery_id) REFERENCES deliveries (workspace_id, id) ON DELETE CASCADE
 );
+
+CREATE TABLE tickets (
+  workspace_id uuid NOT NULL,
+  integration_id uuid NOT NULL,
+  subject text NOT NULL,
+  PRIMARY KEY (integration_id, subject),
+  FOREIGN KEY (workspace_id, integration_id) REFERENCES integrations (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE tickets IS 'A finding that was announced to a tracker. It outlives the deliveries.';
 
 CREATE TABLE delivery_windows (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

@@ -41,7 +41,7 @@ DECLARE
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,
     rate_shares, rate_waiters, blackout_windows,
     outbox_batches, audit_events, notification_rules, notification_mutes, notifications,
-    integrations, integration_secrets, deliveries, delivery_attempts, delivery_windows,
+    integrations, integration_secrets, deliveries, delivery_attempts, delivery_windows, tickets,
     work_items, work_item_edges, work_item_details, work_attempts, work_starts, work_dead_letters, work_item_archive,
     knowledge_settings, knowledge_sources, knowledge_docs, knowledge_revisions, knowledge_nodes, knowledge_artifacts,
     knowledge_subjects, knowledge_names, knowledge_slots, knowledge_claims, knowledge_articles, service_coverage}';

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from runlane.cli.client import ApiClient, Json, get_field, open_client
+from runlane.cli.client import ApiClient, Json, as_object, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 
 DEFAULT_DEFINITION = "domain_discovery"
@@ -89,13 +89,38 @@ def with_scope(command: Callable[..., None]) -> Callable[..., None]:
             scope["targets"] = [expand_target(text) for text in scope["targets"]]
         command(scope=scope, **options)
 
+    added = {name: Annotated[list[str] | None, option] for name, option in _SCOPE_OPTIONS.items()}
+    return _replace_parameter(run, "scope", added)
+
+
+def with_event_filter(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace a command's parameter `event_filter` with --type, --min-severity and the options of a scope.
+
+    The command receives those that are set in the form of a request body, such as `{"types": ["job.*"]}`.
+    """
+
+    @wraps(command)
+    def run(**options: Any) -> None:
+        given = {name: value for name in added if (value := options.pop(name))}
+        command(event_filter=given, **options)
+
+    types = typer.Option("--type", help="An event type, or a pattern such as 'job.*'. Repeatable.")
+    severity = typer.Option("--min-severity", help="info, low, medium, high or critical.")
+    added = {
+        "types": Annotated[list[str] | None, types],
+        "min_severity": Annotated[str | None, severity],
+        "scope": Json,
+    }
+    return with_scope(_replace_parameter(run, "event_filter", added))
+
+
+def _replace_parameter(
+    run: Callable[..., None], name: str, annotations: Mapping[str, object]
+) -> Callable[..., None]:
     kind = inspect.Parameter.KEYWORD_ONLY
-    added = [
-        inspect.Parameter(name, kind, default=None, annotation=Annotated[list[str] | None, option])
-        for name, option in _SCOPE_OPTIONS.items()
-    ]
-    own = [each.replace(kind=kind) for each in inspect.signature(command).parameters.values()]
-    parameters = [each for parameter in own for each in (added if parameter.name == "scope" else [parameter])]
+    added = [inspect.Parameter(key, kind, default=None, annotation=each) for key, each in annotations.items()]
+    own = [each.replace(kind=kind) for each in inspect.signature(run).parameters.values()]
+    parameters = [each for parameter in own for each in (added if parameter.name == name else [parameter])]
     run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     return run
 
@@ -111,6 +136,13 @@ def expand_target(text: str) -> str:
 def scope_query(scope: Json) -> dict[str, list[str]]:
     """Convert the scope that `with_scope` passes to query parameters."""
     return {kind.removesuffix("s"): get_field(scope, kind, list[str]) for kind in scope}
+
+
+def filter_query(event_filter: Json) -> dict[str, Any]:
+    """Convert the filter that `with_event_filter` passes to query parameters."""
+    query = {"type": event_filter.get("types"), "min_severity": event_filter.get("min_severity")}
+    query |= scope_query(as_object(event_filter.get("scope", {})))
+    return {name: value for name, value in query.items() if value}
 
 
 def new_run(definition: str, options: list[str] | None) -> Json:

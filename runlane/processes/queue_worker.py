@@ -13,17 +13,19 @@ import structlog
 
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.backoff import pause
-from runlane.core.errors import Invalid
+from runlane.core.errors import Invalid, Refused
 from runlane.core.tasks import run_supervised, unless_stopped
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
+from runlane.inventory.scopes import resolve_scope
 from runlane.knowledge import worker as knowledge
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.processes.temporal_workers import connect_database, monitor_database
 from runlane.settings import Settings
-from runlane.work import applications
+from runlane.work import applications, triggers
 from runlane.work.claims import PLANNER_SETTINGS, find_queues
 from runlane.work.functions import WorkerFunctions
+from runlane.work.kinds import AnyKind
 from runlane.work.registry import load_kinds
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
@@ -70,11 +72,29 @@ async def register_application(settings: Settings) -> Program:
         pool.acquire() as conn,
         conn.transaction(),
     ):
+        for kind in program.kinds:
+            await check_scopes(conn, kind)
         await applications.register_kinds(
             conn, program.kinds, loader, program.modules, directory=program.directory
         )
         await applications.mark_stopped(conn, loader)
     return program
+
+
+async def check_scopes(conn: Connection, kind: AnyKind) -> None:
+    """Raise `Invalid` (`kind.application`) if no workspace of a task has the names in its scopes."""
+    for scope in (each.scope for each in triggers.list_filters(kind) if each.scope):
+        problems = []
+        for workspace_id in await triggers.find_workspaces(conn, kind, kind.workspace or "*"):
+            try:
+                await resolve_scope(conn, workspace_id, scope)
+            except Refused as error:
+                problems.append(error.detail)
+            else:
+                break
+        else:
+            problem = problems[0] if problems else "Its workspace does not exist."
+            raise Invalid(f"Task {kind.name} has on= with {scope}. {problem}", code="kind.application")
 
 
 async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:

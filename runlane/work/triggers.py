@@ -6,12 +6,11 @@ that they share creates one item. A missed time is caught up, so a schedule ends
 worker. A missed event would be lost, so a subscription lasts until its version is removed.
 """
 
-import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Final, TypeAlias
 from uuid import UUID
 
 import structlog
@@ -19,6 +18,7 @@ from sqlalchemy import Text, select
 
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope
 from runlane.bridge.events.catalog import LEAVES
+from runlane.bridge.events.filters import EventFacts, check_filter, list_patterns, matches, matches_types
 from runlane.bridge.events.policy import starts_tasks
 from runlane.core.errors import Invalid
 from runlane.core.schedule_spec import Overlap, parse_timing, validate_spec
@@ -30,8 +30,8 @@ from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
 from runlane.work.model import MAX_ITEMS, build_item
 from runlane.work.registry import load_kinds, parse_version
-from runlane_sdk.effects import EVENT_NAME
-from runlane_sdk.kinds import EMITTED_PREFIX, KindSpec
+from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.kinds import KindSpec
 
 log = structlog.get_logger(__name__)
 
@@ -61,11 +61,21 @@ class _TriggerRow:
 
 @dataclass(frozen=True, slots=True)
 class TaskEvent:
-    """An event as tasks receive it. `names` are the values of `on` that select it."""
+    """An event as tasks receive it."""
 
     envelope: Envelope
     time: datetime
-    names: tuple[str, ...]
+    facts: EventFacts
+
+
+Locator: TypeAlias = Callable[
+    [Connection, UUID, Sequence[EventFilter], Sequence[EventFacts]], Awaitable[None]
+]
+"""Fills in the `scopes` of a workspace's events. The caller supplies it, since the queue knows no hosts."""
+
+
+def list_filters(kind: AnyKind) -> list[EventFilter]:
+    return [EventFilter.model_construct(types=(each,)) if isinstance(each, str) else each for each in kind.on]
 
 
 def validate_trigger(kind: AnyKind) -> None:
@@ -73,14 +83,12 @@ def validate_trigger(kind: AnyKind) -> None:
     if kind.cron is not None:
         for error in validate_spec(_schedule(kind), datetime.now(UTC)).values():
             raise Invalid(f"Task {kind.name} has cron={kind.cron!r}. {error}", code="kind.application")
-    known = sorted(filter(starts_tasks, LEAVES))
-    for name in set(kind.on).difference(known):
-        if not (name.startswith(EMITTED_PREFIX) and re.fullmatch(EVENT_NAME, name[len(EMITTED_PREFIX) :])):
-            raise Invalid(
-                f"Task {kind.name} has on={name!r}. For the events that a task emits as NAME, use "
-                f"'{EMITTED_PREFIX}NAME'. Otherwise use one of: {', '.join(known)}.",
-                code="kind.application",
-            )
+    for event_filter in list_filters(kind):
+        try:
+            check_filter(event_filter, list(filter(starts_tasks, LEAVES)), "A task")
+        except Invalid as error:
+            detail = f"Task {kind.name} has on={str(event_filter)!r}. {error.detail}"
+            raise Invalid(detail, code="kind.application") from None
 
 
 async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
@@ -92,7 +100,7 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
     for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
         version = parse_version(trigger.spec)
         if due_at := _find_latest_time(version, trigger.since, now):
-            for workspace_id in await _find_workspaces(conn, version, version.workspace):
+            for workspace_id in await find_workspaces(conn, version, version.workspace):
                 due[version.name, workspace_id] = max(due_at, due.get((version.name, workspace_id), due_at))
     count, item, kinds = 0, work_items.c, await load_kinds(conn, {name for name, _ in due})
     for (name, workspace_id), due_at in due.items():
@@ -111,49 +119,61 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
 def from_bus(events: Sequence[BusEvent]) -> list[TaskEvent]:
     """Select the events that reach tasks through the bus. Emitted ones do not, because it redacts them."""
     return [
-        TaskEvent(each.envelope, each.time, (each.envelope.type,))
+        TaskEvent(each.envelope, each.time, EventFacts.of(each.envelope))
         for each in events
-        if each.envelope.type != _EMITTED
+        if each.envelope.type != _EMITTED and starts_tasks(each.envelope.type)
     ]
 
 
 def from_handler(envelope: Envelope, time: datetime, original: Mapping[str, object]) -> TaskEvent:
     """Restore the `original` payload, from before redaction, of a `work_item.emitted` event."""
-    names = (_EMITTED, f"{EMITTED_PREFIX}{original['name']}")
-    return TaskEvent(envelope._replace(data=dict(original)), time, names)
+    envelope = envelope._replace(data=dict(original))
+    return TaskEvent(envelope, time, EventFacts.of(envelope))
 
 
-async def match_events(conn: Connection, events: Sequence[TaskEvent]) -> list[tuple[TaskEvent, KindSpec]]:
+async def match_events(
+    conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None
+) -> list[tuple[TaskEvent, KindSpec]]:
     """Pair events with one version of each task that was subscribed to them when they occurred."""
     rows = await query.fetch_all(conn, _SUBSCRIPTIONS, _TriggerRow)
     triggers = [(parse_version(row.spec), row.since) for row in rows]
     # Otherwise a failing task that handles failures would start itself forever.
-    loops = [("work_item.failed", kind.name) for kind, _ in triggers if "work_item.failed" in kind.on]
-    matches: dict[tuple[UUID, str], tuple[TaskEvent, KindSpec]] = {}
+    failed = list_patterns("work_item.failed")
+    loops = [("work_item.failed", kind.name) for kind, _ in triggers if is_subscribed(kind, failed)]
+    pairs: dict[tuple[UUID, str], tuple[TaskEvent, KindSpec]] = {}
     for kind, since in triggers:
-        if found := [event for event in events if event.time >= since and is_subscribed(kind, event.names)]:
-            allowed = set(await _find_workspaces(conn, kind, kind.workspace or "*"))
-            for event in found:
-                envelope = event.envelope
-                if (
-                    envelope.workspace_id in allowed
-                    and (envelope.type, envelope.data.get("kind")) not in loops
-                ):
-                    matches.setdefault((envelope.id, kind.name), (event, kind))
-    return list(matches.values())
+        filters = list_filters(kind)
+        found = [
+            e
+            for e in events
+            if e.time >= since and any(matches_types(f.types, e.facts.patterns) for f in filters)
+        ]
+        allowed = await find_workspaces(conn, kind, kind.workspace or "*") if found else []
+        for workspace_id in {event.facts.workspace_id for event in found}.intersection(allowed):
+            own = [event for event in found if event.facts.workspace_id == workspace_id]
+            if locate:
+                await locate(conn, workspace_id, filters, [event.facts for event in own])
+            for event in own:
+                is_loop = (event.facts.type, event.facts.data.get("kind")) in loops
+                if not is_loop and any(matches(each, event.facts) for each in filters):
+                    pairs.setdefault((event.envelope.id, kind.name), (event, kind))
+    return list(pairs.values())
 
 
-def is_subscribed(kind: AnyKind, names: Sequence[object]) -> bool:
-    return any(name in kind.on for name in names)
+def is_subscribed(kind: AnyKind, patterns: Sequence[str]) -> bool:
+    """Return whether a kind takes the type of event that has these `EventFacts.patterns`."""
+    return any(matches_types(each.types, patterns) for each in list_filters(kind))
 
 
-async def enqueue_for_events(conn: Connection, events: Sequence[TaskEvent]) -> None:
+async def enqueue_for_events(
+    conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None
+) -> None:
     """Enqueue an item per event and subscribed task. The caller's transaction must deduplicate the events."""
-    if not (matches := await match_events(conn, events)):
+    if not (pairs := await match_events(conn, events, locate)):
         return
-    kinds = await load_kinds(conn, {version.name for _, version in matches})
+    kinds = await load_kinds(conn, {version.name for _, version in pairs})
     by_workspace = defaultdict(list)
-    for event, version in matches:
+    for event, version in pairs:
         envelope = event.envelope
         common = {
             "event_id": str(envelope.id),
@@ -162,7 +182,9 @@ async def enqueue_for_events(conn: Connection, events: Sequence[TaskEvent]) -> N
         }
         payload = {version.payload_schema["required"][0]: envelope.data | common}
         kind, source = kinds.get(version.name, version), f"event/{envelope.id}"
-        item = build_item(kind, encode_json(payload), source=source, provenance={"on": list(event.names)})
+        item = build_item(
+            kind, encode_json(payload), source=source, provenance={"on": list(event.facts.patterns)}
+        )
         by_workspace[envelope.workspace_id].append(item)
     for workspace_id, items in by_workspace.items():
         for start in range(0, len(items), MAX_ITEMS):
@@ -183,7 +205,7 @@ def _find_latest_time(kind: KindSpec, since: datetime, now: datetime) -> datetim
     return latest
 
 
-async def _find_workspaces(conn: Connection, kind: KindSpec, wanted: str | None) -> list[UUID]:
+async def find_workspaces(conn: Connection, kind: AnyKind, wanted: str | None) -> list[UUID]:
     """Return all workspaces for `*`. Otherwise return the oldest, among those with a given name or id."""
     row = workspaces.c
     statement = select(row.id).where(row.deleted_at.is_(None)).order_by(row.created_at)

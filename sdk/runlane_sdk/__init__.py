@@ -12,6 +12,7 @@ __all__ = [
     "Client",
     "CurrentItem",
     "Error",
+    "EventFilter",
     "EventsMissed",
     "FollowUp",
     "FollowUpOptions",
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
         TransientError,
         WorkFailed,
     )
+    from runlane_sdk.event_filter import EventFilter
     from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, current_context, handler
     from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
@@ -58,7 +60,17 @@ else:
 
     def __getattr__(name):
         if name in __all__:
-            for module in ("errors", "kinds", "effects", "handlers", "hooks", "scope", "client", "tasks"):
+            for module in (
+                "errors",
+                "kinds",
+                "effects",
+                "handlers",
+                "hooks",
+                "scope",
+                "event_filter",
+                "client",
+                "tasks",
+            ):
                 if value := getattr(import_module(f"{__name__}.{module}"), name, None):
                     return value
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -25,6 +25,7 @@ from runlane_sdk.errors import (
     PermanentError,
     WorkFailed,
 )
+from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import WorkHandler, call_worker
 from runlane_sdk.kinds import Payload
 from runlane_sdk.models import Event, Finding, Run, WorkItem
@@ -325,17 +326,23 @@ class Client(RestClient):
     def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:
         return map(Finding.model_validate, self.items("/v1/findings", _query(filters), limit))
 
-    def events(self, limit: int | None = None, **filters: object) -> Iterator[Event]:
-        return map(Event.model_validate, self.items("/v1/events", _query(filters), limit))
+    def events(
+        self, event_filter: EventFilter | None = None, limit: int | None = None, **filters: object
+    ) -> Iterator[Event]:
+        """Yield past events, newest first. `filters` are further query parameters, such as `since`."""
+        query = _query((event_filter.as_query() if event_filter else {}) | filters)
+        return map(Event.model_validate, self.items("/v1/events", query, limit))
 
-    def stream_events(self, *types: str, after: int | None = None) -> Iterator[Event]:
+    def stream_events(
+        self, event_filter: EventFilter | None = None, *, after: int | None = None
+    ) -> Iterator[Event]:
         """Yield events forever, starting now or after the sequence number `after`.
 
-        `types` filters by event type or type prefix. The stream reconnects without gaps or duplicates. It
+        The stream reconnects without gaps or duplicates. It
         raises `EventsMissed` if the server can no longer replay the events since the last one received.
         """
         while True:
-            query = _query({"type": types, "last_event_id": after})
+            query = _query((event_filter.as_query() if event_filter else {}) | {"last_event_id": after})
             try:
                 with self.streamed("/v1/events/stream", query) as response:
                     for name, position, data in parse_sse(response.iter_bytes()):

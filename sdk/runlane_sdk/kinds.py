@@ -13,12 +13,13 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.round_trip import as_stored, require_unchanged
 
 DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
 TASK_LEASE: Final = timedelta(seconds=30)  # Short, because a live worker renews it anyway.
-EMITTED_PREFIX: Final = "emitted:"  # In `on`, selects the events that tasks emit under one name.
+EMITTED_PREFIX: Final = "emitted:"  # In an event filter, selects the events that tasks emit under one name.
 
 # Values that kinds and operators may choose
 PRIORITIES: Final = range(-1_000, 1_001)
@@ -74,7 +75,7 @@ class _KindSettings(Payload):
     per: str | None
     cron: str | None
     time_zone: str
-    on: tuple[str, ...]
+    on: tuple[str | EventFilter, ...]
     workspace: str | None
     function: str = Field(max_length=MAX_FUNCTION_LENGTH)
 
@@ -132,8 +133,8 @@ class WorkKind(Generic[PayloadT_co]):
     cron: str | None = None
     """A cron expression, in `time_zone`. An item is enqueued at each of its times."""
     time_zone: str = "UTC"
-    on: tuple[str, ...] = ()
-    """Event types, or `emitted:NAME`. Each event is enqueued in the payload's only required field."""
+    on: tuple[str | EventFilter, ...] = ()
+    """Event types, patterns or filters. Each event is enqueued in the payload's only required field."""
     workspace: str | None = None
     """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
     function: str = ""

@@ -28,6 +28,7 @@ from pydantic import Field, PydanticUserError, ValidationError, create_model
 from runlane_sdk.client import Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.identity import get_import_path, identify
 from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
@@ -60,7 +61,7 @@ class KindOptions(TypedDict, total=False):
     per: str
     cron: str
     time_zone: str
-    on: str | tuple[str, ...]
+    on: str | EventFilter | tuple[str | EventFilter, ...]
     workspace: str
 
 

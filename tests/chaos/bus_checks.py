@@ -12,11 +12,9 @@ from uuid import UUID
 
 from lanes.relays.backpressure import BRAKE_RATIO
 from lanes.runner import SINKS
-from runlane.alerts.integrations.model import IntegrationKind, is_selected
 from runlane.alerts.notifications.model import (
     DEFAULT_MIN_SEVERITY,
     Audience,
-    EventFacts,
     is_own_dead_letter,
     may_notify,
     select_recipients,
@@ -24,8 +22,9 @@ from runlane.alerts.notifications.model import (
 from runlane.alerts.notifications.rules import load_audiences
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.checkpoints import get_bus_status
-from runlane.bridge.events import BusEvent, Lane, is_subscribed
+from runlane.bridge.events import BusEvent, Lane, Severity, is_subscribed
 from runlane.bridge.events.digests import get_severity, severities_from
+from runlane.bridge.events.filters import EventFacts, matches_types
 from runlane.db.connection import Connection, Record
 from runlane.inventory.statistics.model import METRICS as STATISTICS
 from runlane.inventory.statistics.model import StatisticKind, count_events
@@ -140,7 +139,9 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
     first_rule_at = {row[0]: row[1] for row in rows}
     async for event in _events(conn):
         envelope = event.envelope
-        is_major = get_severity(envelope.type, envelope.data) in severities_from(DEFAULT_MIN_SEVERITY)
+        is_major = get_severity(envelope.type, envelope.data) in severities_from(
+            Severity(DEFAULT_MIN_SEVERITY)
+        )
         is_relevant = {
             Lane.INTEGRATIONS: _is_since(event, subscribed_at),
             Lane.NOTIFICATIONS: is_major or _is_since(event, first_rule_at),
@@ -154,7 +155,7 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
         if is_relevant[Lane.NOTIFICATIONS] and event.sequence > start_seqs[Lane.NOTIFICATIONS]:
             effects.notified.update(_expected_notifications(event, audiences[envelope.workspace_id]))
         tenant = by_id.get(envelope.workspace_id)
-        if tenant and is_selected(IntegrationKind.WEBHOOK, tenant.listens_to, envelope.type):
+        if tenant and matches_types(tenant.listens_to, EventFacts.of(envelope).patterns):
             effects.delivered[tenant.integration_id, envelope.type] += 1
     return effects
 
@@ -176,7 +177,7 @@ def _expected_notifications(event: BusEvent, audience: Audience) -> list[_Key]:
     envelope = event.envelope
     if not may_notify(envelope.type) or is_own_dead_letter(event):
         return []
-    facts = EventFacts(envelope.type, get_severity(envelope.type, envelope.data))
+    facts = EventFacts.of(envelope)
     return [(envelope.workspace_id, name, envelope.type) for name in select_recipients(facts, audience)]
 
 

@@ -12,9 +12,8 @@ from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.service import NewIntegration
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.rules import NewRule
+from runlane.alerts.notifications.model import RoutingRule
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import Severity
 from runlane.cli.platform import Platform
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Connection, Pool
@@ -24,6 +23,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
+from runlane_sdk import EventFilter
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver
 
 TENANTS: Final = 4
@@ -99,7 +99,7 @@ async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UU
         request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, request, pepper)
     if number == VERBOSE_TENANT:
-        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
+        await rules.save_rule(conn, workspace_id, RoutingRule("all", EventFilter()), AuditContext())
 
 
 async def _populate(
@@ -112,7 +112,7 @@ async def _populate(
         IntegrationKind.WEBHOOK,
         "chaos",
         {"url": f"http://127.0.0.1:{webhooks.server.port}/{number}"},
-        events=listens_to,
+        filter=EventFilter(types=listens_to),
         signing_key=generate_signing_key(),
     )
     keyring = Keyring.from_passphrases(platform.settings.secret_key_texts)

@@ -205,7 +205,7 @@ class _Scenario:
         async with receiver(lambda _: Reply(200, b"x", {"Content-Length": "99"})) as server, self._timed(15):
             config = {"url": f"http://127.0.0.1:{server.port}/"}
             hook = await self._post(
-                "/v1/integrations", kind="webhook", name="slow", config=config, events=["work_item.failed"]
+                "/v1/integrations", kind="webhook", name="slow", config=config, types=["work_item.failed"]
             )
             await self._post(f"/v1/integrations/{hook['id']}/test")
             await self._until_true("SELECT bool_and(state = 'delivered') FROM deliveries")

@@ -74,7 +74,7 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
             "/integrations",
             kind="webhook",
             name="planted",
-            events=EVENTS,
+            types=EVENTS,
             config={"url": f"http://127.0.0.1:{endpoint.port}/in"},
             secrets={"header.X-Tenant": WEBHOOK_SECRET},
         )

@@ -80,7 +80,7 @@ async def run_id(installation: Installation, webhook: Receiver) -> UUID:
         "name": "traced",
         "config": {"url": f"http://127.0.0.1:{webhook.port}/{SECRET}"},
         "secrets": {"header.X-Token": SECRET},
-        "events": ["workflow.run.completed"],
+        "types": ["workflow.run.completed"],
     }
     await asyncio.to_thread(installation.api.post, "/v1/integrations", integration)
     run_id = await installation.begin_scan("visible")

@@ -42,8 +42,10 @@ while "workflows.describe" not in [kind["name"] for kind in Client().get("/v1/wo
     time.sleep(0.2)
 owner, dependency, lacks_server = describe.enqueue().result(timeout=120)
 print(owner, dependency.startswith(sys.prefix), lacks_server)
-print(next(Client().stream_events("work_item.done", after=0)).data["kind"])
-print(len(list(Client().events(limit=1, type="work_item.done"))), "event")
+from runlane_sdk import EventFilter
+done = EventFilter(types=["work_item.done"])
+print(next(Client().stream_events(done, after=0)).data["kind"])
+print(len(list(Client().events(done, limit=1))), "event")
 """,
 }
 # Notifications are written after the scan's own transaction, so the alert is awaited.

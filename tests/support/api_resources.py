@@ -43,7 +43,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "rate_id": ("PUT", "/v1/rate-limits", {"per_second": 9}),
     "name": ("PUT", "/v1/secrets/tenants-own", {"value": "long enough"}),
     "rule_id": ("PUT", "/v1/notifications/rules", {"name": "tenants"}),
-    "mute_id": ("POST", "/v1/notifications/mutes", {"type": "job", "for_s": 3_600}),
+    "mute_id": ("POST", "/v1/notifications/mutes", {"types": ["job.*"], "for_s": 3_600}),
     "network_id": ("POST", "/v1/networks", {"name": "tenants", "cidrs": ["10.1.0.0/16"]}),
     "project_id": (
         "POST",

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 from uuid import UUID
 
 import pydantic
@@ -10,20 +10,19 @@ from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
 from api.console.formatting import as_text, humanize
-from api.console.forms import Done, Field, Form, invalid_fields, validate
+from api.console.forms import Done, Field, Form, scope_fields, validate
 from api.console.pages.audit import subject_link
 from api.console.pages.keys import show_secret
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.integrations import routes as rest
-from api.integrations.schemas import Events, Integration, IntegrationName, IntegrationPatch, NewIntegration
-from api.schemas import ReasonRequest, RequestModel
+from api.integrations.schemas import Integration, IntegrationName, IntegrationPatch, NewIntegration
+from api.schemas import EventFilterParams, ReasonRequest, RequestModel, ScopeParams
 from runlane.alerts.integrations.model import (
     IntegrationKind,
     Preset,
-    is_selected,
+    can_receive,
     list_presets,
-    list_selected_types,
 )
 from runlane.alerts.integrations.transports.smtp import Security
 from runlane.bridge.events import LEAVES
@@ -66,13 +65,11 @@ class KindForm(RequestModel):
     kind: IntegrationKind = IntegrationKind.SLACK
 
 
-class EventsForm(RequestModel):
+class EventsForm(EventFilterParams):
     preset: Preset | None = None
-    events: Events = pydantic.Field(default_factory=list)
-    min_severity: Literal["info", "low", "medium", "high", "critical"] = "info"
 
 
-class IntegrationForm(RequestModel):
+class IntegrationForm(ScopeParams):
     name: IntegrationName
     preset: Preset = Preset.URGENT_FINDINGS
     config_url: str = ""
@@ -99,7 +96,12 @@ class IntegrationForm(RequestModel):
                 nested[section][name] = getattr(self, field.name)
         return validate(
             NewIntegration,
-            {"kind": kind, **nested, **self.model_dump(include=set(NewIntegration.model_fields))},
+            {
+                "kind": kind,
+                "scope": self.scope,
+                **nested,
+                **self.model_dump(include=set(NewIntegration.model_fields)),
+            },
         )
 
 
@@ -114,10 +116,8 @@ def _kind_label(kind: str) -> str:
 
 
 def _describe_events(integration: Integration) -> object:
-    labels = {
-        (each.events, each.min_severity): each.label for each in list_presets(integration.kind).values()
-    }
-    return labels.get((tuple(integration.events), integration.min_severity), integration.events or "All")
+    labels = {(each.types, each.min_severity): each.label for each in list_presets(integration.kind).values()}
+    return labels.get((integration.types, integration.min_severity), list(integration.types) or "All")
 
 
 def _preset_field(kind: IntegrationKind, help_text: str = "") -> Field:
@@ -151,7 +151,8 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
         "Kind": _kind_label(integration.kind),
         **{humanize(name): as_text(value) for name, value in integration.config.items()},
         "Events": _describe_events(integration),
-        "Minimum severity": Severity(integration.min_severity),
+        "Minimum severity": integration.min_severity and Severity(integration.min_severity),
+        "Scope": str(integration.scope),
         "Last delivery": integration.delivered_at,
         "Failing since": integration.failing_since,
         "Paused until": integration.paused_until or integration.held_until,
@@ -244,6 +245,7 @@ async def create_integration(context: Context, kind: str) -> Form:
         Field("name"),
         *(replace(field, is_required=field.name not in _OPTIONAL) for field in settings),
         _preset_field(IntegrationKind(kind)),
+        *scope_fields(),
     ]
     return Form(f"Enter the {_kind_label(kind)} settings.", submit, model=IntegrationForm, fields=fields)
 
@@ -276,21 +278,26 @@ async def choose_events(context: Context, integration_id: UUID) -> Form:
     integration = await rest.get_integration(context.access, integration_id, response)
 
     async def submit(body: EventsForm) -> None:
-        if not (body.preset or body.events):
-            raise invalid_fields({"events": "Select a preset or at least one event."})
-        patch = validate(IntegrationPatch, {"preset": body.preset} if body.preset else body.model_dump())
+        chosen = {"preset": body.preset, "scope": body.scope} if body.preset else dict(body.filter)
+        patch = validate(IntegrationPatch, chosen)
         await rest.update_integration(
             context.access, context.resources, integration_id, patch, response, response.headers["ETag"]
         )
 
     kind = integration.kind
-    choices = {
-        name: humanize(name.replace(".", " ")) for name in sorted(LEAVES) if is_selected(kind, [name], name)
-    }
+    names = {*integration.types, *(name for name in LEAVES if can_receive(kind, [name], name))}
+    choices = {name: humanize(name.replace("*", "(all)").replace(".", " ")) for name in sorted(names)}
     fields = [
-        _preset_field(kind, "A preset replaces the choices below."),
+        _preset_field(kind, "A preset replaces the minimum severity and the events."),
+        *scope_fields(integration.scope),
         Field("min_severity", "Minimum severity", default=integration.min_severity),
-        Field("events", help="", choices=choices, default=list_selected_types(kind, integration.events)),
+        Field(
+            "type",
+            "Events",
+            "Select none for all but routine events.",
+            choices=choices,
+            default=list(integration.types),
+        ),
     ]
     text = f"Choose what to send to “{integration.name}”."
     return Form(text, submit, "Events changed.", model=EventsForm, fields=fields)

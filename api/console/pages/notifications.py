@@ -1,7 +1,6 @@
 """Console pages for the signed-in user's notifications."""
 
 from functools import partial
-from typing import Literal
 
 import pydantic
 
@@ -10,18 +9,19 @@ from api.console.formatting import humanize, plural
 from api.console.forms import IDS, Field, Form, get_selection
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
-from api.notifications.schemas import EventType, InboxQuery, MarkRequest, Notification
+from api.notifications.schemas import InboxQuery, MarkRequest, Notification
 from api.schemas import RequestModel
 from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.model import Preferences, may_notify
+from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
 from runlane.bridge import events
 from runlane.workspaces.api_keys import Scope
+from runlane_sdk.event_filter import MinSeverity, TypePattern
 
 
 class PreferencesForm(RequestModel):
-    min_severity: Literal["info", "low", "medium", "high", "critical"]
-    muted_types: list[EventType] = pydantic.Field(default_factory=list, max_length=50)
+    min_severity: MinSeverity
+    muted_types: list[TypePattern] = pydantic.Field(default_factory=list, max_length=50)
 
 
 def _link(context: Context, row: Notification) -> Lines:
@@ -86,8 +86,8 @@ async def set_preferences(context: Context) -> Form:
             *member, Preferences(events.Severity(body.min_severity), tuple(body.muted_types))
         )
 
-    domains = sorted({name.partition(".")[0] for name in events.LEAVES if may_notify(name)})
-    choices = {domain: humanize(domain) for domain in domains}
+    domains = sorted({name.partition(".")[0] for name in NOTIFYING_TYPES})
+    choices = {f"{domain}.*": humanize(domain) for domain in domains}
     fields = [
         Field("min_severity", "Minimum severity", default=current.min_severity),
         Field("muted_types", "Do not notify me about", choices=choices, default=list(current.muted_types)),

@@ -13,36 +13,40 @@ new delivery.
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import update
+from sqlalchemy import select, update
 
 from runlane.alerts.integrations.model import (
     CHAT_KINDS,
+    CLOSING_EVENTS,
+    TICKET_KINDS,
     DeliveryState,
     IntegrationKind,
+    can_receive,
     get_delivery_severity,
-    is_selected,
-    may_close_ticket,
 )
 from runlane.alerts.messages.model import DigestEntry
 from runlane.alerts.messages.service import load_entries, merge_entries_sql
-from runlane.bridge.events import BusEvent, Severity
+from runlane.bridge.events import BusEvent
 from runlane.bridge.events.digests import (
+    ANNOUNCEMENTS,
     DIGEST_WINDOW,
     SEVERITY_ORDER,
     count_individual,
     is_always_individual,
-    severities_from,
 )
+from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
-from runlane.db.tables import deliveries, integrations
+from runlane.db.tables import deliveries, integrations, tickets
+from runlane.inventory.event_filters import select_events
+from runlane_sdk.event_filter import EventFilter
 
 OVERDUE_AFTER: Final = timedelta(minutes=1)
 """A delivery that has been due for this long is assumed to have lost its sender."""
@@ -72,6 +76,7 @@ class OutboundEvent:
         self.sequence = event.sequence
         self.time = event.time
         self.severity = get_delivery_severity(envelope.type, envelope.data)
+        self.facts = EventFacts.of(envelope)
         self.is_bulk = "cause" in envelope.attributes
 
     @cached_property
@@ -93,8 +98,7 @@ class Subscriber:
     id: UUID
     workspace_id: UUID
     kind: IntegrationKind
-    events: list[str]
-    min_severity: Severity
+    filter: EventFilter
     status: str
     version: int
     created_at: datetime
@@ -114,7 +118,7 @@ class _Draft:
 
 
 _LOCK_SUBSCRIBERS: Final = """
-SELECT id, workspace_id, kind, events, min_severity, status, version, created_at FROM integrations
+SELECT id, workspace_id, kind, filter, status, version, created_at FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
 ORDER BY id FOR NO KEY UPDATE
 """
@@ -146,6 +150,11 @@ SELECT i.id AS integration_id, e.id AS event_id
 FROM unnest($1::uuid[]) AS i (id) CROSS JOIN unnest($2::uuid[]) AS e (id)
 CROSS JOIN LATERAL (
   SELECT FROM deliveries d WHERE d.integration_id = i.id AND d.event_id = e.id LIMIT 1) AS known
+"""
+
+_INSERT_TICKETS: Final = """
+INSERT INTO tickets (workspace_id, integration_id, subject)
+SELECT $1, $2, unnest($3::text[]) ON CONFLICT DO NOTHING
 """
 
 _LEVELS: Final = ", ".join(f"'{severity}'" for severity in SEVERITY_ORDER)
@@ -207,29 +216,50 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
     return len(events)
 
 
+async def select_for_integration(
+    conn: Connection, integration: Subscriber, events: Sequence[EventFacts]
+) -> list[EventFacts]:
+    """Return those of a workspace's events that an integration receives, in order.
+
+    A tracker that was told of a finding also receives the events that close its ticket, whatever its filter
+    says: the finding's severity, its host's project or the filter itself may have changed since.
+    """
+    kind, event_filter = integration.kind, integration.filter
+    receivable = [each for each in events if can_receive(kind, event_filter.types, each.type)]
+    selected = set(await select_events(conn, integration.workspace_id, event_filter, receivable))
+    if kind in TICKET_KINDS and (closing := [each for each in events if each.type in CLOSING_EVENTS]):
+        statement = select(tickets.c.subject).filter_by(
+            workspace_id=integration.workspace_id, integration_id=integration.id
+        )
+        stored = statement.where(query.any_of(tickets.c.subject, (each.subject for each in closing)))
+        opened = {*await query.fetch_values(conn, stored), *_list_announced(selected)}
+        selected.update(each for each in closing if each.subject in opened)
+    return [each for each in events if each in selected]
+
+
+async def record_tickets(conn: Connection, integration: Subscriber, events: Collection[EventFacts]) -> None:
+    """Remember the findings for which queuing these events asks a tracker to open a ticket. Idempotent."""
+    if integration.kind in TICKET_KINDS and (subjects := _list_announced(events)):
+        await conn.execute(_INSERT_TICKETS, integration.workspace_id, integration.id, subjects)
+
+
+def _list_announced(events: Collection[EventFacts]) -> list[str]:
+    return [each.subject for each in events if each.type in ANNOUNCEMENTS]
+
+
 async def _lock_subscribers(
     conn: Connection, events: Sequence[OutboundEvent]
 ) -> dict[OutboundEvent, list[Subscriber]]:
     """Return the integrations that receive each event. Events that none receives are omitted."""
     workspace_ids = list({event.workspace_id for event in events})
-    subscribers = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
-
-    @cache
-    def select(workspace_id: UUID, event_type: str, severity: Severity) -> list[Subscriber]:
-        return [
-            each
-            for each in subscribers
-            if each.workspace_id == workspace_id
-            and (severity in severities_from(each.min_severity) or may_close_ticket(each.kind, event_type))
-            and is_selected(each.kind, each.events, event_type)
-        ]
-
-    matches = {}
-    for event in events:
-        selected = select(event.workspace_id, event.type, event.severity)
-        if found := [each for each in selected if each.created_at <= event.time]:
-            matches[event] = found
-    return matches
+    found: dict[EventFacts, list[Subscriber]] = {}
+    for each in await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids):
+        own = [e.facts for e in events if e.workspace_id == each.workspace_id and each.created_at <= e.time]
+        selected = await select_for_integration(conn, each, own)
+        await record_tickets(conn, each, selected)
+        for facts in selected:
+            found.setdefault(facts, []).append(each)
+    return {event: found[event.facts] for event in events if event.facts in found}
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 from runlane.bridge.events import EVENT_POLICY, Severity, find_leaf
 from runlane.bridge.events.digests import get_severity
 from runlane.bridge.events.policy import is_deliverable
+from runlane_sdk.event_filter import MinSeverity
 
 
 class IntegrationKind(StrEnum):
@@ -60,7 +61,7 @@ CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind
 """Chats and email. Only these receive a burst of events as a digest."""
 
 TRIAGED: Final = "vulnerability.status.updated"
-_CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
+CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
 _CLOSED_STATUSES: Final = ("resolved", "closed", "accepted", "false_positive")
 _FINDING_PREFIX: Final = "vulnerability."
 
@@ -79,24 +80,24 @@ class Preset(StrEnum):
 @dataclass(frozen=True, slots=True)
 class PresetFilter:
     label: str
-    events: tuple[str, ...]
-    min_severity: Severity = Severity.INFO
+    types: tuple[str, ...]
+    min_severity: MinSeverity | None = None
 
 
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
-    closing = _CLOSING_EVENTS if kind in TICKET_KINDS else ()
+    closing = CLOSING_EVENTS if kind in TICKET_KINDS else ()
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
     presets = {
-        Preset.URGENT_FINDINGS: PresetFilter("New high and critical findings", new, Severity.HIGH),
+        Preset.URGENT_FINDINGS: PresetFilter("New high and critical findings", new, "high"),
         Preset.NEW_FINDINGS: PresetFilter("All new findings", new),
         Preset.FINDING_ACTIVITY: PresetFilter("New, triaged and resolved findings", ("vulnerability.*",)),
         Preset.NEW_HOSTS: PresetFilter("New hosts and open ports", ("asset.discovered", "asset.port.opened")),
         Preset.FAILURES: PresetFilter("Failed runs, schedules and work items", failures),
         Preset.EVERYTHING: PresetFilter("Everything but routine events", ()),
     }
-    return {name: each for name, each in presets.items() if all(supports_event(kind, e) for e in each.events)}
+    return {name: each for name, each in presets.items() if all(supports_event(kind, e) for e in each.types)}
 
 
 RETRY_DELAYS: Final = (
@@ -133,60 +134,31 @@ DISABLE_AFTER: Final = timedelta(days=5)
 """An integration that has failed continuously for this long is disabled."""
 
 
-def list_selected_types(kind: IntegrationKind, entries: Collection[str]) -> list[str]:
-    """Return the event types that an integration's event filter selects."""
-    return [name for name in EVENT_POLICY if is_selected(kind, entries, name)]
+def list_receivable_types(kind: IntegrationKind, types: Collection[str]) -> list[str]:
+    """Return the event types that an integration may receive if its filter has these `types`."""
+    return [name for name in EVENT_POLICY if can_receive(kind, types, name)]
 
 
-def is_selected(kind: IntegrationKind, entries: Collection[str], event_type: str) -> bool:
-    """Return whether an integration with this event filter receives an event type.
+def can_receive(kind: IntegrationKind, types: Collection[str], event_type: str) -> bool:
+    """Return whether an integration may receive an event type if its filter has these `types`.
 
-    An empty filter selects the outbound types. Routine events, such as `job.completed`, must be asked for: by
-    name or, unless the integration is a chat, by a pattern.
+    Routine events, such as `job.completed`, must be asked for: by name or, unless the integration is a chat,
+    by a pattern.
     """
     leaf = find_leaf(event_type)
     if leaf is None or not is_deliverable(event_type) or not supports_event(kind, event_type):
         return False
-    if not entries:
-        return leaf.is_outbound
-    if kind in CHAT_KINDS and not leaf.is_outbound:
-        return event_type in entries
-    return any(matches_filter(entry, event_type) for entry in entries)
+    return leaf.is_outbound or (event_type in types if kind in CHAT_KINDS else bool(types))
 
 
 def get_delivery_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """Return the severity that an integration's minimum applies to. Routine events count as `info`."""
+    """Return the severity to show for a delivery. Routine events are shown as `info`."""
     severity = get_severity(event_type, data)
     return Severity.INFO if severity is Severity.NONE else severity
 
 
-def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[str, str]:
-    """Report the useless entries of an integration's event filter.
-
-    An entry is useless if it matches none of the event types that this kind of integration can receive.
-    Returns error messages keyed by the entry's position, such as `events.0`.
-    """
-    return {
-        f"events.{number}": f"{entry!r} matches no event that a {kind} integration receives."
-        for number, entry in enumerate(types)
-        if not list_selected_types(kind, [entry])
-    }
-
-
-def matches_filter(entry: str, event_type: str) -> bool:
-    """Return whether an event type matches a filter entry, such as `job.failed` or `job.*`."""
-    if entry.endswith(".*"):
-        return event_type.startswith(entry[:-1])
-    return entry == event_type
-
-
 def supports_event(kind: IntegrationKind, event_type: str) -> bool:
     return kind not in TICKET_KINDS or event_type.startswith(_FINDING_PREFIX)
-
-
-def may_close_ticket(kind: IntegrationKind, event_type: str) -> bool:
-    """Return whether an event ignores the minimum severity, which its finding may since have fallen below."""
-    return kind in TICKET_KINDS and event_type in _CLOSING_EVENTS
 
 
 def get_triage_effect(event_type: str, body: Mapping[str, Any]) -> Literal["close", "reopen"] | None:

@@ -8,8 +8,7 @@ that queue deliveries raise `integration.not_found` or `integration.disabled` if
 disabled.
 """
 
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Final
 from uuid import UUID, uuid4
@@ -17,34 +16,40 @@ from uuid import UUID, uuid4
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.alerts.integrations.deliveries import schedule_senders
+from runlane.alerts.integrations.deliveries import (
+    OutboundEvent,
+    Subscriber,
+    record_tickets,
+    schedule_senders,
+    select_for_integration,
+)
 from runlane.alerts.integrations.model import (
+    CLOSING_EVENTS,
     TEST_EVENT,
     DeliveryOutcome,
     DeliveryState,
-    get_delivery_severity,
-    list_selected_types,
-    matches_filter,
+    list_receivable_types,
 )
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import (
     NOT_FOUND_HINT,
     IntegrationRow,
-    check_event_filter,
     get_integration,
     is_integration,
+    resolve_integration_filter,
 )
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import BusEvent, Envelope, Severity
-from runlane.bridge.events.digests import severities_from
-from runlane.bridge.events.outbound import outbound_body
+from runlane.bridge.events.filters import list_types
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
-from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import deliveries, delivery_attempts, integrations
+from runlane.inventory.event_filters import select_events
+from runlane_sdk.event_filter import EventFilter
 
 MAX_REPLAY_SIZE: Final = 1_000
 ORDERS: Final[Orders] = {"created_at": (deliveries.c.id,)}
@@ -95,13 +100,13 @@ class DeliveryAttemptRow:
 class BackfillFilter:
     """Selects which past events to send to a newly created integration.
 
-    `until` defaults to the integration's creation time. If `types` is given, an event must match both `types`
+    `until` defaults to the integration's creation time. An event must match both `events`
     and the integration's own event filter.
     """
 
     since: datetime
     until: datetime | None = None
-    types: Sequence[str] = ()
+    events: EventFilter = field(default_factory=EventFilter)
     limit: int = MAX_REPLAY_SIZE
 
 
@@ -140,34 +145,29 @@ WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
 ORDER BY latest.sequence, latest.id LIMIT $4
 """
 
-# Events come from the outbox or, once pruned there, from the audit log. Findings carry their own severity;
-# other events use their policy's ($4). Indexes: `outbox_by_workspace`, `audit_events_bus`, and the unique
-# index of `deliveries`.
+# The events of the types $3 after the sequence number $4. They come from the outbox or, once pruned there,
+# from the audit log. Indexes: `outbox_by_workspace`, `audit_events_bus`, and the unique one of `deliveries`.
 _PAST_EVENTS: Final = """
 SELECT * FROM (
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
-   FROM outbox o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
-   WHERE o.workspace_id = $1 AND o.batch_last_seq > (SELECT pruned_seq FROM bus_state)
-     AND o.created_at >= $6 AND o.created_at < $7 AND o.batch_types && $3
-     AND {is_severe_enough} AND {is_new}
-   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $8)
+   FROM outbox o
+   WHERE o.workspace_id = $1 AND o.batch_last_seq > greatest($4, (SELECT pruned_seq FROM bus_state))
+     AND o.created_at >= $5 AND o.created_at < $6 AND o.batch_types && $3::text[] AND {is_new}
+   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $7)
   UNION ALL
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
      jsonb_strip_nulls(jsonb_build_object('actorid', o.actor_id, 'actortype', o.actor_type,
        'actorissuers', o.actor_issuers, 'outcome', o.outcome)),
      o.occurred_at
-   FROM audit_events o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
+   FROM audit_events o
    WHERE o.workspace_id = $1 AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)
-     AND o.occurred_at >= $6 AND o.occurred_at < $7
-     AND {is_severe_enough} AND {is_new}
-   ORDER BY o.bus_seq LIMIT $8)
+     AND o.occurred_at >= $5 AND o.occurred_at < $6 AND {is_new}
+   ORDER BY o.bus_seq LIMIT $7)
 ) AS event
-ORDER BY bus_seq LIMIT $8
+ORDER BY bus_seq LIMIT $7
 """.format(
-    is_severe_enough="""coalesce(
-       CASE WHEN starts_with(o.type, 'vulnerability.') THEN o.data->>'severity' END, p.severity)
-       = ANY($5::text[])""",
-    is_new="NOT EXISTS (SELECT FROM deliveries d WHERE d.integration_id = $2 AND d.event_id = o.event_id)",
+    is_new="""o.type = ANY($3) AND o.bus_seq > $4::bigint
+     AND NOT EXISTS (SELECT FROM deliveries d WHERE d.integration_id = $2 AND d.event_id = o.event_id)"""
 )
 
 _INSERT_PAST_EVENTS: Final = """
@@ -250,10 +250,11 @@ async def backfill(
     events. Call again to queue the next batch: events that were already queued or sent are skipped.
 
     Raises:
-        Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is
-            empty.
+        Invalid: `integration.time` if the time range is empty.
+        Invalid, NotFound: As for `resolve_filter`.
     """
-    integration = await _lock_active(conn, ref)
+    # The lock would hold up the integrations lane during the search, so it is taken afterwards.
+    integration = await get_integration(conn, ref)
     until = min(filters.until or integration.created_at, integration.created_at)
     if filters.since >= until:
         detail = (
@@ -261,28 +262,28 @@ async def backfill(
             f"a time before {until}."
         )
         raise Invalid(detail, code="integration.time", fields={"since": detail})
-    check_event_filter(integration.kind, filters.types)
-    types = list_selected_types(integration.kind, integration.events)
-    if filters.types:
-        types = [name for name in types if any(matches_filter(entry, name) for entry in filters.types)]
-    rows = await conn.fetch(
-        _PAST_EVENTS,
-        ref.workspace_id,
-        ref.integration_id,
-        types,
-        [get_delivery_severity(name, {}) for name in types],
-        severities_from(integration.min_severity),
-        filters.since,
-        until,
-        filters.limit + 1,
-    )
-    values = [_to_delivery_values(row) for row in rows[: filters.limit]]
+    wanted = await resolve_integration_filter(conn, ref.workspace_id, integration.kind, filters.events)
+    subscriber = Subscriber(**{name: getattr(integration, name) for name in Subscriber.__match_args__})
+    own = list_types(integration.filter, list_receivable_types(integration.kind, integration.filter.types))
+    search = (ref.workspace_id, ref.integration_id, list_types(wanted, {*own, *CLOSING_EVENTS}))
+    found: list[OutboundEvent] = []
+    after = 0
+    while len(found) <= filters.limit and (
+        rows := await conn.fetch(_PAST_EVENTS, *search, after, filters.since, until, MAX_REPLAY_SIZE + 1)
+    ):
+        after, events = rows[-1]["bus_seq"], {each.facts: each for each in map(_to_event, rows)}
+        selected = await select_events(conn, ref.workspace_id, wanted, events)
+        selected = await select_for_integration(conn, subscriber, selected)
+        await record_tickets(conn, subscriber, selected)
+        found += [events[each] for each in selected]
+    await _lock_active(conn, ref)
+    values = [(e.event_id, e.type, e.severity, e.subject, e.sequence, e.body) for e in found[: filters.limit]]
     if values:
         columns = zip(*values, strict=True)
         await conn.execute(_INSERT_PAST_EVENTS, ref.workspace_id, ref.integration_id, *columns)
         summary = f"{len(values)} backfilled since {filters.since.isoformat()}"
         await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
-    return ReplayResult(len(values), len(rows) > filters.limit)
+    return ReplayResult(len(values), len(found) > filters.limit)
 
 
 async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
@@ -330,9 +331,8 @@ async def _schedule_and_audit(
     await record_audit(conn, audit, AuditEntry(action, ref.workspace_id, subject, ordinal=None, value=value))
 
 
-def _to_delivery_values(row: Record) -> tuple[object, ...]:
+def _to_event(row: Record) -> OutboundEvent:
     sequence, event_id, workspace_id, event_type, subject, data, attributes, occurred_at = row
     attributes = {name: str(value) for name, value in attributes.items()}
     envelope = Envelope(event_id, event_type, workspace_id, subject, data, attributes)
-    body = encode_json(outbound_body(BusEvent(envelope, sequence, occurred_at)))
-    return event_id, event_type, get_delivery_severity(event_type, data), subject, sequence, body
+    return OutboundEvent(BusEvent(envelope, sequence, occurred_at))

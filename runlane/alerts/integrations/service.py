@@ -15,11 +15,11 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.alerts.integrations import secrets
 from runlane.alerts.integrations.deliveries import schedule_senders, skip_pending_deliveries
-from runlane.alerts.integrations.model import IntegrationKind, find_filter_errors
+from runlane.alerts.integrations.model import IntegrationKind, list_receivable_types
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import EVENT_CATALOG, Actor, Envelope, Leaf, Severity, envelope
+from runlane.bridge.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Conflict, Invalid
@@ -29,6 +29,8 @@ from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import integrations
+from runlane.inventory.event_filters import resolve_filter
+from runlane_sdk.event_filter import EventFilter
 
 QUOTA: Final = Quota("integration", integrations, 10)
 """Low, because an event costs the shared integrations lane one row per integration, even a disabled one."""
@@ -41,19 +43,14 @@ _IS_LIVE: Final = integrations.c.deleted_at.is_(None)
 
 @dataclass(frozen=True, slots=True)
 class NewIntegration:
-    """The settings of an integration to create.
-
-    `events` lists the event types to send, or patterns such as `asset.*`. An empty list selects the
-    outbound types.
-    """
+    """The settings of an integration to create."""
 
     workspace_id: UUID
     kind: IntegrationKind
     name: str
     config: Mapping[str, object]
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
-    events: Sequence[str] = ()
-    min_severity: Severity = Severity.INFO
+    filter: EventFilter = field(default_factory=EventFilter)
     is_ordered: bool = False
     signing_key: str | None = field(default=None, repr=False)
 
@@ -69,8 +66,8 @@ class IntegrationUpdate:
     name: str | None = None
     config: dict[str, object] | None = None
     secrets: Mapping[str, str] | None = field(default=None, repr=False)
-    events: list[str] | None = None
-    min_severity: Severity | None = None
+    filter: Mapping[str, object] = field(default_factory=dict)
+    """The fields of the event filter to replace."""
     is_ordered: bool | None = None
 
 
@@ -87,8 +84,7 @@ class IntegrationIdentity:
 @dataclass(frozen=True, slots=True)
 class IntegrationRow(IntegrationIdentity):
     config: dict[str, object]
-    events: list[str]
-    min_severity: Severity
+    filter: EventFilter
     is_ordered: bool
     status: str
     disabled_reason: str | None
@@ -109,11 +105,11 @@ async def create_integration(
     """Create an integration. The caller must have validated its configuration with `Transport.validate`.
 
     Raises:
-        Invalid: An entry in the event filter matches no event type (`integration.events`).
+        Invalid, NotFound: As for `resolve_filter`.
         Conflict: `integration.duplicate`, `integration.too_many`.
         Unavailable: No encryption key is configured (`secret.no_key`).
     """
-    check_event_filter(request.kind, request.events)
+    event_filter = await resolve_integration_filter(conn, request.workspace_id, request.kind, request.filter)
     await QUOTA.reserve(conn, request.workspace_id, _IS_LIVE)
     await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     statement = insert(integrations).values(
@@ -121,8 +117,7 @@ async def create_integration(
         kind=request.kind,
         name=request.name,
         config=dict(request.config),
-        events=list(request.events),
-        min_severity=request.min_severity,
+        filter=event_filter.as_json(),
         is_ordered=request.is_ordered,
         created_by=audit.name,
     )
@@ -152,10 +147,12 @@ async def update_integration(
     check_version("integration", current=row.version, expected=changes.version)
     values = {
         name: value
-        for name in ("name", "config", "events", "min_severity", "is_ordered")
+        for name in ("name", "config", "is_ordered")
         if (value := getattr(changes, name)) not in (None, getattr(row, name))
     }
-    check_event_filter(row.kind, values.get("events", row.events))
+    if (wanted := row.filter.model_copy(update=changes.filter)) != row.filter:
+        event_filter = await resolve_integration_filter(conn, ref.workspace_id, row.kind, wanted)
+        values |= {"filter": event_filter.as_json()} if event_filter != row.filter else {}
     if "config" in values and changes.secrets is None and await secrets.has_credentials(conn, ref):
         detail = "Supply the integration's secrets again when you change its configuration."
         raise Invalid(detail, code="integration.secrets", fields={"secrets": detail})
@@ -235,15 +232,12 @@ async def list_integrations(conn: Connection, workspace_id: UUID, page: PageRequ
     return await fetch_page(conn, statement, ORDERS, page, IntegrationRow)
 
 
-def check_event_filter(kind: IntegrationKind, events: Sequence[str]) -> None:
-    """Raise `Invalid` if an entry in an integration's event filter, such as `job.*`, can never match."""
-    if errors := find_filter_errors(kind, events):
-        raise Invalid(
-            "Some entries in the integration's event filter do not match any event type. "
-            "Correct the listed entries.",
-            code="integration.events",
-            fields=errors,
-        )
+async def resolve_integration_filter(
+    conn: Connection, workspace_id: UUID, kind: IntegrationKind, event_filter: EventFilter
+) -> EventFilter:
+    """Call `resolve_filter` with the event types that a kind of integration can receive."""
+    available = list_receivable_types(kind, event_filter.types)
+    return await resolve_filter(conn, workspace_id, event_filter, available, f"This {kind} integration")
 
 
 def is_integration(ref: IntegrationRef) -> Condition:

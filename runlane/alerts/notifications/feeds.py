@@ -7,18 +7,20 @@ each feed has only one writer, which holds a lock until it commits.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 from uuid import UUID
 
 import orjson
 
 from runlane.alerts.messages.model import add_count
-from runlane.alerts.notifications.model import matches_pattern
 from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.bridge.events import Severity
-from runlane.bridge.events.digests import get_severity, severities_from
+from runlane.bridge.events.digests import get_severity
+from runlane.bridge.events.filters import EventFacts
 from runlane.db.connection import Connection, Record
+from runlane.inventory.event_filters import select_events
+from runlane_sdk.event_filter import EventFilter
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +31,8 @@ class FeedItem:
     """
 
     position: int
-    workspace_id: UUID
     recipient: str | None
-    type: str
-    severity: Severity
+    facts: EventFacts
     body: bytes
 
 
@@ -54,16 +54,12 @@ class FeedFilter:
 
     workspace_id: UUID
     recipient: str | None = None
-    types: tuple[str, ...] = ()
-    min_severity: Severity = Severity.NONE
+    events: EventFilter = field(default_factory=EventFilter)
 
-    def matches(self, item: FeedItem) -> bool:
-        return (
-            item.workspace_id == self.workspace_id
-            and item.recipient == self.recipient
-            and (not self.types or any(matches_pattern(item.type, pattern) for pattern in self.types))
-            and item.severity in severities_from(self.min_severity)
-        )
+    async def select(self, conn: Connection, items: Sequence[FeedItem]) -> list[FeedItem]:
+        """Return the items that this subscriber receives, in order."""
+        own = {item.facts: item for item in items if item.recipient == self.recipient}
+        return [own[each] for each in await select_events(conn, self.workspace_id, self.events, own)]
 
 
 class Feed(Protocol):
@@ -171,14 +167,17 @@ def _event_item(row: Record) -> FeedItem:
         "cause": attributes.get("cause"),
         "data": row["data"],
     }
-    return FeedItem(row["position"], row["workspace_id"], None, row["type"], severity, orjson.dumps(body))
+    facts = EventFacts(row["workspace_id"], row["type"], severity, row["subject"], row["data"])
+    return FeedItem(row["position"], None, facts, orjson.dumps(body))
 
 
 def _notification_item(row: Record) -> FeedItem:
     hidden = ("position", "workspace_id", "recipient", "title")
     fields = {name: value for name, value in row.items() if name not in hidden}
     fields["text"] = add_count(row["title"], row["events"])
-    severity = Severity(row["severity"])
+    # A digest has the payload of its first event only, but all of its events belong to one run.
+    data = {"run_id": row["run_id"]} if row["events"] > 1 and row["run_id"] else row["data"]
+    facts = EventFacts(row["workspace_id"], row["type"], Severity(row["severity"]), row["subject"], data)
     # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)
-    return FeedItem(row["position"], row["workspace_id"], row["recipient"], row["type"], severity, body)
+    return FeedItem(row["position"], row["recipient"], facts, body)

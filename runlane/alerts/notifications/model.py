@@ -18,9 +18,11 @@ from runlane.bridge.events.digests import (
     is_always_individual,
     severities_from,
 )
+from runlane.bridge.events.filters import EventFacts, matches, matches_types
+from runlane_sdk.event_filter import EventFilter
 
 DEFAULT_RULE: Final = "default"
-DEFAULT_MIN_SEVERITY: Final = Severity.MEDIUM
+DEFAULT_MIN_SEVERITY: Final = "medium"
 
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""
@@ -33,46 +35,25 @@ MAX_DIGEST_IDS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
-class EventFacts:
-    """The properties of an event that are compared with notification rules."""
-
-    type: str
-    severity: Severity
-    target_id: UUID | None = None
-    asset_targets: frozenset[UUID] = frozenset()
-    """All targets that contain the event's asset."""
-
-
-@dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """A notification rule. Empty `types` match all events; empty `recipients` select all recipients."""
+    """A notification rule. Empty `recipients` select all recipients."""
 
     name: str
-    types: tuple[str, ...] = ()
-    min_severity: Severity = DEFAULT_MIN_SEVERITY
-    target_id: UUID | None = None
+    filter: EventFilter = field(default_factory=lambda: EventFilter(min_severity=DEFAULT_MIN_SEVERITY))
     recipients: tuple[str, ...] = ()
     enabled: bool = True
 
-    def matches(self, facts: EventFacts) -> bool:
-        return (
-            facts.severity in severities_from(self.min_severity)
-            and (not self.types or any(matches_pattern(facts.type, pattern) for pattern in self.types))
-            and self.target_id in {None, facts.target_id, *facts.asset_targets}
-        )
-
 
 @dataclass(frozen=True, slots=True)
-class MuteScope:
-    """The rule, event type or target whose notifications are temporarily suppressed. Exactly one is set."""
+class Mute:
+    """Suppresses the notifications for the events that match `filter`: those of one `rule`, or else all."""
 
     rule: str | None = None
-    type: str | None = None
-    target_id: UUID | None = None
+    filter: EventFilter = field(default_factory=EventFilter)
 
     @property
     def label(self) -> str:
-        return str(self.rule or self.type or self.target_id)
+        return "; ".join(str(each) for each in (self.rule, self.filter) if each)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +64,7 @@ class Preferences:
     muted_types: tuple[str, ...]
 
     def accepts(self, facts: EventFacts) -> bool:
-        is_muted = any(matches_pattern(facts.type, pattern) for pattern in self.muted_types)
+        is_muted = self.muted_types and matches_types(self.muted_types, facts.patterns)
         return not is_muted and facts.severity in severities_from(self.min_severity)
 
 
@@ -92,15 +73,13 @@ class Audience:
     """The rules, active mutes and possible recipients of one workspace's notifications."""
 
     rules: tuple[RoutingRule, ...]
-    mutes: tuple[MuteScope, ...]
+    mutes: tuple[Mute, ...]
     eligible: frozenset[str]
     preferences: Mapping[str, Preferences] = field(default_factory=dict)
 
     @property
-    def needs_targets(self) -> bool:
-        """Whether any notification rule or mute depends on which scan target an event is about."""
-        has_target_rule = any(rule.target_id for rule in self.rules)
-        return has_target_rule or any(mute.target_id for mute in self.mutes)
+    def filters(self) -> list[EventFilter]:
+        return [rule.filter for rule in self.rules if rule.enabled] + [mute.filter for mute in self.mutes]
 
 
 def with_default_rule(rules: Sequence[RoutingRule]) -> tuple[RoutingRule, ...]:
@@ -117,14 +96,7 @@ def may_notify(event_type: str) -> bool:
     return get_severity(event_type, {}) is not Severity.NONE and is_subscribed(Lane.NOTIFICATIONS, event_type)
 
 
-def matches_pattern(event_type: str, pattern: str) -> bool:
-    """Return whether an event type matches a full type or a dotted prefix such as `workflow.run`."""
-    return event_type == pattern or event_type.startswith(f"{pattern}.")
-
-
-def is_known_pattern(pattern: str) -> bool:
-    """Return whether a pattern matches any event type that can produce notifications."""
-    return any(matches_pattern(name, pattern) and may_notify(name) for name in EVENT_POLICY)
+NOTIFYING_TYPES: Final = tuple(filter(may_notify, EVENT_POLICY))
 
 
 def is_own_dead_letter(event: BusEvent) -> bool:
@@ -138,16 +110,12 @@ def is_own_dead_letter(event: BusEvent) -> bool:
 
 def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
     """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
-    if any(
-        (mute.type is not None and matches_pattern(facts.type, mute.type))
-        or (mute.target_id is not None and mute.target_id in {facts.target_id, *facts.asset_targets})
-        for mute in audience.mutes
-    ):
+    muted_rules = {mute.rule for mute in audience.mutes if matches(mute.filter, facts)}
+    if None in muted_rules:
         return frozenset()
-    muted_rules = {mute.rule for mute in audience.mutes}
     recipients: set[str] = set()
     for rule in audience.rules:
-        if rule.enabled and rule.name not in muted_rules and rule.matches(facts):
+        if rule.enabled and rule.name not in muted_rules and matches(rule.filter, facts):
             recipients |= set(rule.recipients) or audience.eligible
     selected = audience.eligible & recipients
     personal = selected.intersection(audience.preferences)

@@ -13,15 +13,15 @@ from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.alerts.notifications.model import (
     DEFAULT_RULE,
+    NOTIFYING_TYPES,
     Audience,
-    MuteScope,
+    Mute,
     Preferences,
     RoutingRule,
-    is_known_pattern,
     with_default_rule,
 )
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bridge.events import Severity
+from runlane.bridge.events.filters import check_filter
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
@@ -29,31 +29,14 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, not_found, require_found
 from runlane.db.tables import members, notification_mutes, notification_rules
-from runlane.inventory.targets.service import get_target
+from runlane.inventory.event_filters import resolve_filter
 from runlane.workspaces.api_keys import RECIPIENT_SCOPES
+from runlane_sdk.event_filter import EventFilter
 
 RULE_QUOTA: Final = Quota("notification_rule", notification_rules, 50)
 MUTE_QUOTA: Final = Quota("notification_mute", notification_mutes, 100)
 
-
-@dataclass(frozen=True, slots=True)
-class NewRule:
-    """A notification rule to create or replace."""
-
-    workspace_id: UUID
-    name: str
-    types: Sequence[str]
-    min_severity: Severity
-    target_id: UUID | None = None
-    recipients: Sequence[str] = ()
-    enabled: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class NewMute:
-    workspace_id: UUID
-    scope: MuteScope
-    duration: timedelta
+_RECEIVER: Final = "An inbox"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +50,7 @@ class RuleRow(RoutingRule):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MuteRow(MuteScope):
+class MuteRow(Mute):
     id: UUID
     until: datetime
     reason: str | None
@@ -75,8 +58,8 @@ class MuteRow(MuteScope):
     created_at: datetime
 
 
-_RULE_COLUMNS: Final = query.columns(notification_rules, RuleRow, types=notification_rules.c.event_types)
-_MUTE_COLUMNS: Final = query.columns(notification_mutes, MuteRow, type=notification_mutes.c.event_type)
+_RULE_COLUMNS: Final = query.columns(notification_rules, RuleRow)
+_MUTE_COLUMNS: Final = query.columns(notification_mutes, MuteRow)
 _IS_ACTIVE_MUTE: Final = notification_mutes.c.until > query.clock_timestamp()
 _ANY_WORKSPACE: Final = any_(bindparam("workspace_ids", type_=ARRAY(notification_rules.c.workspace_id.type)))
 
@@ -120,12 +103,12 @@ SELECT workspace_id, count(*)::int AS size FROM ({_RECIPIENTS}) recipients GROUP
 async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, Audience]:
     """Load each workspace's rules, active mutes and recipients. A deleted workspace has no recipients."""
     rules: dict[UUID, list[RoutingRule]] = defaultdict(list)
-    mutes: dict[UUID, list[MuteScope]] = defaultdict(list)
+    mutes: dict[UUID, list[Mute]] = defaultdict(list)
     eligible: dict[UUID, set[str]] = defaultdict(set)
     preferences: dict[str, Preferences] = {}
     member_inboxes: dict[tuple[UUID, str], str] = {}
     for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
-        mutes[row["workspace_id"]].append(query.to_row(row, MuteScope))
+        mutes[row["workspace_id"]].append(query.to_row(row, Mute))
     for row in await conn.fetch(_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES):
         eligible[row["workspace_id"]].add(row["inbox"])
         if row["min_severity"] is not None:
@@ -163,21 +146,17 @@ async def list_rules(conn: Connection, workspace_id: UUID) -> list[RuleRow]:
     return rules if any(rule.name == DEFAULT_RULE for rule in rules) else [RuleRow(DEFAULT_RULE), *rules]
 
 
-async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> RuleRow:
+async def save_rule(conn: Connection, workspace_id: UUID, rule: RoutingRule, audit: AuditContext) -> RuleRow:
     """Create a notification rule, or replace the rule with the same name.
 
     Raises:
-        Invalid: The name looks like an id (`name.ambiguous`), or an event type or recipient is unknown
-            (`notification.type`, `notification.recipient`).
-        NotFound: `target.not_found`.
+        Invalid: The name looks like an id (`name.ambiguous`), or a recipient is unknown
+            (`notification.recipient`).
+        Invalid, NotFound: As for `resolve_filter`.
         Conflict: `notification_rule.too_many`.
     """
-    workspace_id = rule.workspace_id
     validate_resource_name(rule.name)
-    for pattern in rule.types:
-        _check_pattern(pattern)
-    if rule.target_id is not None:
-        await get_target(conn, workspace_id, rule.target_id)
+    event_filter = await resolve_filter(conn, workspace_id, rule.filter, NOTIFYING_TYPES, _RECEIVER)
     eligible = {row["name"] for row in await conn.fetch(_RECIPIENTS, [workspace_id], RECIPIENT_SCOPES)}
     if unknown := sorted(set(rule.recipients) - eligible):
         detail = (
@@ -186,9 +165,7 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
         raise Invalid(detail, code="notification.recipient", fields={"recipients": detail})
     await RULE_QUOTA.reserve(conn, workspace_id, notification_rules.c.name != rule.name)
     values = {
-        "event_types": sorted(set(rule.types)),
-        "min_severity": rule.min_severity,
-        "target_id": rule.target_id,
+        "filter": event_filter.as_json(),
         "recipients": sorted(set(rule.recipients)),
         "enabled": rule.enabled,
     }
@@ -219,28 +196,25 @@ async def list_mutes(conn: Connection, workspace_id: UUID) -> list[MuteRow]:
     return await query.fetch_all(conn, _ACTIVE_MUTES, MuteRow, workspace_ids=[workspace_id])
 
 
-async def create_mute(conn: Connection, request: NewMute, audit: AuditContext) -> MuteRow:
-    """Mute a rule, an event type or a target. The duration is measured on the database's clock.
+async def create_mute(
+    conn: Connection, workspace_id: UUID, request: Mute, duration: timedelta, audit: AuditContext
+) -> MuteRow:
+    """Suppress notifications for a duration, which is measured on the database's clock.
 
     Raises:
-        Invalid: The event type is unknown (`notification.type`).
-        NotFound: `target.not_found`, `notification_rule.not_found`.
+        Invalid, NotFound: As for `resolve_filter`.
+        NotFound: `notification_rule.not_found`.
         Conflict: `notification_mute.too_many`.
     """
-    workspace_id, scope = request.workspace_id, request.scope
-    if scope.type is not None:
-        _check_pattern(scope.type)
-    if scope.target_id is not None:
-        await get_target(conn, workspace_id, scope.target_id)
-    if scope.rule and all(rule.name != scope.rule for rule in await list_rules(conn, workspace_id)):
-        raise not_found("notification_rule", scope.rule)
+    event_filter = await resolve_filter(conn, workspace_id, request.filter, NOTIFYING_TYPES, _RECEIVER)
+    if request.rule and all(rule.name != request.rule for rule in await list_rules(conn, workspace_id)):
+        raise not_found("notification_rule", request.rule)
     await MUTE_QUOTA.reserve(conn, workspace_id, _IS_ACTIVE_MUTE)
     statement = insert(notification_mutes).values(
         workspace_id=workspace_id,
-        rule=scope.rule,
-        event_type=scope.type,
-        target_id=scope.target_id,
-        until=query.clock_timestamp() + request.duration,
+        rule=request.rule,
+        filter=event_filter.as_json(),
+        until=query.clock_timestamp() + duration,
         reason=audit.clean_reason,
         created_by=audit.name,
     )
@@ -270,20 +244,13 @@ async def save_preferences(
 ) -> None:
     """Replace a member's notification preferences.
 
-    Raises `Invalid` (`notification.type`) if a muted event type is unknown.
+    Raises `Invalid` (`filter.no_match`) if a muted event type is unknown.
     """
-    for pattern in preferences.muted_types:
-        _check_pattern(pattern, "muted_types")
+    check_filter(EventFilter(types=preferences.muted_types), NOTIFYING_TYPES, _RECEIVER)
     values = {"min_severity": preferences.min_severity, "muted_types": sorted(set(preferences.muted_types))}
     await query.execute(
         conn, update(members).filter_by(workspace_id=workspace_id, id=member_id).values(values)
     )
-
-
-def _check_pattern(pattern: str, field: str = "types") -> None:
-    if not is_known_pattern(pattern):
-        detail = f"{pattern!r} matches no notification event. Use a type or prefix such as 'job.failed'."
-        raise Invalid(detail, code="notification.type", fields={field: detail})
 
 
 async def _record(

@@ -23,7 +23,6 @@ from runlane.alerts.notifications.model import (
     MAX_DIGEST_AGE,
     MAX_DIGEST_IDS,
     Audience,
-    EventFacts,
     count_within_row_limit,
     digest_key,
     get_cause,
@@ -41,14 +40,15 @@ from runlane.bridge.events.digests import (
     get_severity,
     severities_from,
 )
+from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.payloads.delivery import NotificationPayload
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
-from runlane.db.containment import containing_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
+from runlane.inventory.event_filters import locate_events
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 
 MAX_UNREAD_COUNT: Final = 10_000
@@ -125,13 +125,6 @@ class _Draft:
 
 
 _IS_UNREAD: Final = notifications.c.read_at.is_(None)
-
-_EVENT_TARGETS: Final = f"""
-SELECT u.ordinal, coalesce(a.target_id, j.target_id), ARRAY(SELECT t.id FROM {containing_sql("a")} t)
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) WITH ORDINALITY AS u (workspace_id, asset_id, job_id, ordinal)
-LEFT JOIN assets a ON a.id = u.asset_id AND a.workspace_id = u.workspace_id
-LEFT JOIN jobs j ON j.id = u.job_id AND j.workspace_id = u.workspace_id
-"""
 
 # Per group, the number of recent notifications and the open digest.
 # Uses the index notifications_by_digest_key.
@@ -245,7 +238,7 @@ async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> lis
     has a custom rule that was created before the event.
     """
     since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
-    default_severities = severities_from(DEFAULT_MIN_SEVERITY)
+    default_severities = severities_from(Severity(DEFAULT_MIN_SEVERITY))
     return [
         event
         for event in events
@@ -263,7 +256,9 @@ async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> 
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
     events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
-    items = await _load_facts(conn, events, audiences)
+    items = [_RoutedEvent(event, EventFacts.of(event.envelope)) for event in events]
+    for key, audience in audiences.items():
+        await locate_events(conn, key, audience.filters, [item.facts for item in items])
     for chunk in _split_audiences(audiences, max(1, MAX_ROWS_PER_BATCH // max(1, len(items)))):
         groups: dict[_DigestGroup, list[_RoutedEvent]] = defaultdict(list)
         for item in items:
@@ -290,36 +285,6 @@ def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dic
         for workspace_id, name in recipients[start : start + size]:
             chunk[workspace_id].add(name)
         yield {key: replace(audiences[key], eligible=frozenset(subset)) for key, subset in chunk.items()}
-
-
-async def _load_facts(
-    conn: Connection, events: Sequence[BusEvent], audiences: dict[UUID, Audience]
-) -> list[_RoutedEvent]:
-    """Pair each event with the properties that notification rules test, such as its target.
-
-    Targets are queried only if a rule or mute needs them.
-    """
-    envelopes = [event.envelope for event in events]
-    targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
-    unresolved = [event for event in envelopes if audiences[event.workspace_id].needs_targets]
-    containing: dict[UUID, frozenset[UUID]] = defaultdict(frozenset)
-    if unresolved:
-        rows = await conn.fetch(
-            _EVENT_TARGETS,
-            [event.workspace_id for event in unresolved],
-            [_read_id(event, "asset_id") for event in unresolved],
-            [_read_id(event, "job_id") for event in unresolved],
-        )
-        targets = {unresolved[ordinal - 1].id: found for ordinal, found, _ in rows if found} | targets
-        containing |= {unresolved[ordinal - 1].id: frozenset(ids) for ordinal, _, ids in rows}
-    items = []
-    for event in events:
-        target = targets.get(event.envelope.id)
-        severity = get_severity(event.envelope.type, event.envelope.data)
-        others = containing[event.envelope.id]
-        facts = EventFacts(event.envelope.type, severity, target, others)
-        items.append(_RoutedEvent(event, facts))
-    return items
 
 
 async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
@@ -377,7 +342,7 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
         [draft.most_severe.facts.severity for draft in drafts],
         [event.subject for event in first_events],
         [_read_id(event, "run_id") for event in first_events],
-        [draft.items[0].facts.target_id for draft in drafts],
+        [_read_id(event, "target_id") for event in first_events],
         [encode_json(event.data) for event in first_events],
         [draft.group.digest_key for draft in drafts],
         [draft.is_digest for draft in drafts],

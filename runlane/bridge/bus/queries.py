@@ -42,7 +42,7 @@ SELECT * FROM (
    WHERE {workspace} AND bus_seq < $6::bigint AND {_SUBJECT} AND {_RANGE.format(column="created_at")}
      AND batch_last_seq < least($6, {2**62}) + {MAX_BATCH_EVENTS}
      AND bus_seq > (SELECT pruned_seq FROM bus_state)
-     AND ($2::text IS NULL OR $2 = ANY (batch_types) AND CASE WHEN type = $2 THEN true ELSE false END)
+     AND ($2::text[] IS NULL OR $2 && batch_types AND CASE WHEN type = ANY ($2) THEN true ELSE false END)
    ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $7)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
@@ -51,7 +51,7 @@ SELECT * FROM (
      data, 'audit'
    FROM audit_events
    WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}
-     AND ($2 IS NULL OR type = $2) AND {_RANGE.format(column="occurred_at")}
+     AND ($2 IS NULL OR type = ANY ($2)) AND {_RANGE.format(column="occurred_at")}
    ORDER BY bus_seq DESC LIMIT $7)
 ) AS event
 ORDER BY sequence DESC LIMIT $7
@@ -70,10 +70,10 @@ _COUNT_BY_TYPE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class EventFilter:
+class EventSearch:
     """Conditions that select events. None matches any value."""
 
-    type: str | None = None
+    types: list[str] | None = None
     subject: str | None = None
     since: datetime | None = None
     until: datetime | None = None
@@ -106,7 +106,7 @@ class EventListing:
 
 
 async def list_events(
-    conn: Connection, workspace_id: UUID | None, filters: EventFilter, page: PageRequest
+    conn: Connection, workspace_id: UUID | None, filters: EventSearch, page: PageRequest
 ) -> EventListing:
     """List the events of one workspace, or of all workspaces (None), newest first.
 
@@ -128,7 +128,7 @@ async def list_events(
 
 async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> EventRow:
     """Return the workspace's event with this sequence number, or raise `event.not_found`."""
-    arguments = (workspace_id, *astuple(EventFilter()), sequence + 1, 1)
+    arguments = (workspace_id, *astuple(EventSearch()), sequence + 1, 1)
     row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, *arguments)
     if row is None or row.sequence != sequence:
         raise not_found(

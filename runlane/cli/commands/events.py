@@ -7,9 +7,9 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import ApiClient, as_object, open_client, parse_sse
+from runlane.cli.client import ApiClient, Json, as_object, open_client, parse_sse
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, PlatformFlag, without_none
+from runlane.cli.options import JsonFlag, Limit, PlatformFlag, filter_query, with_event_filter, without_none
 from runlane.cli.output import Column, Listing, escape_controls, note, print_fields, print_json, print_list
 
 app = typer.Typer(no_args_is_help=True, help="List and follow published events.")
@@ -19,20 +19,15 @@ COLUMNS = (
     Column("SEQUENCE", "sequence"), Column("TIME", "occurred_at"), Column("TYPE", "type"),
     Column("SUBJECT", "subject"), Column("STORAGE", "stored_in"),
 )  # fmt: skip
-Types = Annotated[
-    list[str] | None, typer.Option("--type", help="Filter by event type or prefix. Repeatable.")
-]
-MinSeverity = Annotated[
-    str, typer.Option("--severity", help="Minimum severity: info, low, medium, high or critical.")
-]
 After = Annotated[str | None, typer.Option("--after", help="Resume after this ID, as printed with --json.")]
 
 _RECONNECT_DELAY_S: Final = 3.0
 
 
 @app.command("list")
+@with_event_filter
 def list_events(
-    type_name: Annotated[str | None, typer.Option("--type", help="Filter by event type.")] = None,
+    event_filter: Json,
     subject: Annotated[
         str | None, typer.Option("--subject", help="Filter by subject, such as run/ID.")
     ] = None,
@@ -46,9 +41,9 @@ def list_events(
     as_json: JsonFlag = False,
 ) -> None:
     """List events, newest first. Only audited events are kept beyond 7 days."""
-    query = without_none(type=type_name, subject=subject, since=since, until=until, workspace=workspace)
+    query = without_none(subject=subject, since=since, until=until, workspace=workspace)
     path = "/v1/platform/events" if platform else PATH
-    print_list(Listing(path, COLUMNS, limit, None, as_json), query)
+    print_list(Listing(path, COLUMNS, limit, None, as_json), {**query, **filter_query(event_filter)})
 
 
 @app.command("show")
@@ -71,25 +66,22 @@ class Subscription:
     """
 
     path: str
-    types: list[str]
-    min_severity: str
+    event_filter: Json
     last_id: str | None
     as_json: bool
 
 
 @app.command("tail")
-def tail_events(
-    types: Types = None, severity: MinSeverity = "none", after: After = None, as_json: JsonFlag = False
-) -> None:
+@with_event_filter
+def tail_events(event_filter: Json, after: After = None, as_json: JsonFlag = False) -> None:
     """Follow workspace events until Ctrl-C. Resumes after a lost connection."""
-    follow(Subscription("/v1/events/stream", types or [], severity, after, as_json))
+    follow(Subscription("/v1/events/stream", event_filter, after, as_json))
 
 
-def tail_notifications(
-    types: Types = None, severity: MinSeverity = "none", after: After = None, as_json: JsonFlag = False
-) -> None:
+@with_event_filter
+def tail_notifications(event_filter: Json, after: After = None, as_json: JsonFlag = False) -> None:
     """Follow your notifications until Ctrl-C. Resumes after a lost connection."""
-    follow(Subscription("/v1/notifications/stream", types or [], severity, after, as_json))
+    follow(Subscription("/v1/notifications/stream", event_filter, after, as_json))
 
 
 def follow(subscription: Subscription) -> None:
@@ -113,10 +105,7 @@ def follow(subscription: Subscription) -> None:
 
 
 def _read_stream(client: ApiClient, subscription: Subscription) -> None:
-    query: dict[str, str | int | list[str]] = {
-        "type": subscription.types,
-        "severity": subscription.min_severity,
-    }
+    query = filter_query(subscription.event_filter)
     if subscription.last_id is not None:
         query["last_event_id"] = subscription.last_id
     with client.streamed(subscription.path, query) as response:

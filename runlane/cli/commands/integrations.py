@@ -9,8 +9,9 @@ from typing import Annotated, Final
 import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, match_id, open_client
+from runlane.cli.commands.notifications import FILTER_COLUMNS
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, with_event_filter
 from runlane.cli.output import (
     Column,
     Listing,
@@ -32,7 +33,7 @@ TEST_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.3
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("NAME", "name"), Column("STATUS", "status"),
-    Column("FAILURES", "failures"), Column("DELIVERED", "delivered_at"), Column("EVENTS", "events"),
+    Column("FAILURES", "failures"), Column("DELIVERED", "delivered_at"), *FILTER_COLUMNS,
 )  # fmt: skip
 DELIVERY_COLUMNS = (
     Column("ID", "id"), Column("TYPE", "type"), Column("EVENTS", "events"), Column("STATE", "state"),
@@ -53,10 +54,6 @@ SecretsFile = Annotated[
     Path | None,
     typer.Option("--secrets", help="JSON file that maps secret names to values, or - for standard input."),
 ]
-Events = Annotated[
-    list[str] | None,
-    typer.Option("--event", help="Event type or pattern, such as asset.*. Repeatable; defaults to all."),
-]
 Preset = Annotated[
     str | None,
     typer.Option(
@@ -65,23 +62,19 @@ Preset = Annotated[
         "new-hosts, failures or everything.",
     ),
 ]
-Severity = Annotated[
-    str | None,
-    typer.Option("--severity", help="Minimum severity: info, low, medium, high or critical."),
-]
 
 
 @app.command("create")
+@with_event_filter
 def create(
     kind: Annotated[
         str, typer.Argument(help="webhook, slack, teams, discord, telegram, email, github, jira or linear.")
     ],
     name: str,
+    event_filter: Json,
     settings: Settings = None,
     secrets: SecretsFile = None,
     preset: Preset = None,
-    event: Events = None,
-    severity: Severity = None,
     ordered: Annotated[
         bool, typer.Option("--ordered", help="Deliver in order; a failure blocks later deliveries.")
     ] = False,
@@ -90,8 +83,7 @@ def create(
 ) -> None:
     """Create an integration. A webhook's signing key is shown only once."""
     body: Json = {"kind": kind, "name": name, "config": _config(settings), "is_ordered": ordered}
-    body |= {"secrets": _secrets(secrets), "preset": preset, "events": list(event or ()), "reason": reason}
-    body |= {"min_severity": severity} if severity else {}
+    body |= {"secrets": _secrets(secrets), "preset": preset, "reason": reason, **event_filter}
     with open_client() as client:
         created = client.post(PATH, body)
     value = created["signing_key"] or created["id"]
@@ -115,22 +107,25 @@ def show(integration: Integration, as_json: JsonFlag = False) -> None:
 
 
 @app.command("update")
+@with_event_filter
 def update(
     integration: Integration,
+    event_filter: Json,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     settings: Settings = None,
     secrets: SecretsFile = None,
     preset: Preset = None,
-    event: Events = None,
-    severity: Severity = None,
     ordered: Annotated[bool | None, typer.Option("--ordered/--unordered", help="Deliver in order.")] = None,
+    reset: Annotated[
+        bool, typer.Option("--reset-filter", help="Remove the event filter's other conditions.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Update an integration. Each given option replaces its current value."""
-    given: Json = {"name": name, "min_severity": severity, "is_ordered": ordered, "events": event or None}
+    given: Json = {"name": name, "is_ordered": ordered, "preset": preset}
     given |= {"config": _config(settings) or None, "secrets": _secrets(secrets) if secrets else None}
-    given |= {"preset": preset}
     changes = {key: value for key, value in given.items() if value is not None}
+    changes |= ({"types": [], "min_severity": None, "scope": {}} if reset else {}) | event_filter
     with open_client() as client:
         result = client.patch(f"{PATH}/{client.resolve_name(PATH, integration)}", changes)
     print_result(result, f"Updated integration {result['name']}.", as_json=as_json)
@@ -211,9 +206,11 @@ def delivery(delivery: Delivery, as_json: JsonFlag = False) -> None:
 
 
 @app.command("replay")
+@with_event_filter
 def replay(
     integration: Integration,
     since: Annotated[str, typer.Option("--since", help="Start time, such as 2026-12-01T00:00Z.")],
+    event_filter: Json,
     state: Annotated[
         str | None, typer.Option("--state", help="Filter by state: delivered, failed or skipped.")
     ] = None,
@@ -227,7 +224,6 @@ def replay(
     until: Annotated[
         str | None, typer.Option("--until", help="End time (exclusive). Requires --backfill.")
     ] = None,
-    event: Events = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -237,12 +233,12 @@ def replay(
     was created. One call queues at most 1,000 messages. Events keep their IDs, so the receiver can detect
     duplicates.
     """
-    if not backfill and (until or event):
-        raise CommandError("--until and --event require --backfill.", ExitCode.USAGE)
+    if not backfill and (until or event_filter):
+        raise CommandError("--until and an event filter require --backfill.", ExitCode.USAGE)
     if backfill and state:
         raise CommandError("--state cannot be combined with --backfill.", ExitCode.USAGE)
     if backfill:
-        body: Json = {"since": since, "until": until, "events": event or [], "reason": reason}
+        body: Json = {"since": since, "until": until, **event_filter, "reason": reason}
         result = _perform(integration, "backfill", body)
     else:
         result = _perform(integration, "replay", {"since": since, "state": state, "reason": reason})

@@ -7,7 +7,7 @@ import typer
 from runlane.cli.client import Json, get_field, match_id, open_client
 from runlane.cli.commands import events
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, with_event_filter
 from runlane.cli.output import Column, Listing, print_all, print_list, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Read notifications and manage their rules.")
@@ -20,20 +20,18 @@ COLUMNS = (
     Column("ID", "id"), Column("SEVERITY", "severity"), Column("TEXT", "text"), Column("EVENTS", "events"),
     Column("SUBJECT", "subject"), Column("TIME", "occurred_at"), Column("READ", "read_at"),
 )  # fmt: skip
+FILTER_COLUMNS = (Column("TYPES", "types"), Column("MIN SEVERITY", "min_severity"), Column("SCOPE", "scope"))
 RULE_COLUMNS = (
-    Column("ID", "id"), Column("NAME", "name"), Column("TYPES", "types"), Column("SEVERITY", "severity"),
-    Column("TARGET", "target_id"), Column("RECIPIENTS", "recipients"),
+    Column("ID", "id"), Column("NAME", "name"), *FILTER_COLUMNS, Column("RECIPIENTS", "recipients"),
     Column("ENABLED", "enabled"), Column("BY", "created_by"),
 )  # fmt: skip
 MUTE_COLUMNS = (
-    Column("ID", "id"), Column("RULE", "rule"), Column("TYPE", "type"), Column("TARGET", "target_id"),
-    Column("UNTIL", "until"), Column("BY", "created_by"), Column("REASON", "reason"),
+    Column("ID", "id"), Column("RULE", "rule"), *FILTER_COLUMNS, Column("UNTIL", "until"),
+    Column("BY", "created_by"), Column("REASON", "reason"),
 )  # fmt: skip
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]…", help="Notification IDs.")]
 AllFlag = Annotated[bool, typer.Option("--all", help="Select all your notifications.")]
-Target = Annotated[str | None, typer.Option("--target", help="Target value, ID, ID suffix or @last.")]
-Types = Annotated[list[str] | None, typer.Option("--type", help="Event type or prefix. Repeatable.")]
 
 
 @app.command("list")
@@ -68,20 +66,17 @@ def unread(ids: Ids = None, select_all: AllFlag = False, as_json: JsonFlag = Fal
 
 
 @app.command("mute")
+@with_event_filter
 def mute(
+    event_filter: Json,
     rule: Annotated[str | None, typer.Option("--rule", help="Rule name.")] = None,
-    event_type: Annotated[str | None, typer.Option("--type", help="Event type or prefix.")] = None,
-    target: Target = None,
     minutes: Annotated[int, typer.Option("--minutes", min=1, max=43_200, help="Duration in minutes.")] = 60,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Temporarily stop everyone's notifications for one notification rule, event type or target."""
-    body: Json = {"for_s": 60 * minutes, "reason": reason}
-    body |= {name: value for name, value in (("rule", rule), ("type", event_type)) if value is not None}
+    """Temporarily stop everyone's notifications that match a rule, an event filter or both."""
+    body: Json = {"rule": rule, **event_filter, "for_s": 60 * minutes, "reason": reason}
     with open_client() as client:
-        if target is not None:
-            body["target_id"] = client.resolve_target(target)
         result = client.post(f"{PATH}/mutes", body)
     print_result(result, f"Created mute {result['id']}, active until {result['until']}.", as_json=as_json)
 
@@ -109,11 +104,10 @@ def list_rules(as_json: JsonFlag = False) -> None:
 
 
 @rule_app.command("set")
+@with_event_filter
 def set_rule(
     name: Annotated[str, typer.Argument(help="Rule name. Use `default` to replace the built-in rule.")],
-    types: Types = None,
-    severity: Annotated[str, typer.Option("--severity", help="Minimum severity.")] = "medium",
-    target: Target = None,
+    event_filter: Json,
     to: Annotated[
         list[str] | None,
         typer.Option("--to", help="Recipient's API key name. Repeatable; defaults to everyone."),
@@ -124,12 +118,13 @@ def set_rule(
 ) -> None:
     """Create or replace a notification rule."""
     body: Json = {
-        "name": name, "types": types or [], "severity": severity, "recipients": to or [],
-        "enabled": not disabled, "reason": reason,
-    }  # fmt: skip
+        "name": name,
+        **event_filter,
+        "recipients": to or [],
+        "enabled": not disabled,
+        "reason": reason,
+    }
     with open_client() as client:
-        if target is not None:
-            body["target_id"] = client.resolve_target(target)
         result = client.put(f"{PATH}/rules", body)
     print_result(result, f"Saved rule {result['name']}.", as_json=as_json)
 

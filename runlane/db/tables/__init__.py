@@ -75,6 +75,7 @@ from runlane.db.tables.outbound import (
     delivery_windows,
     integration_secrets,
     integrations,
+    tickets,
 )
 from runlane.db.tables.policies import (
     blackout_windows,
@@ -146,7 +147,7 @@ __all__ = [
     "run_observations", "run_shards", "run_steps",
     "run_targets", "schedule_firings", "schedules", "screenshots", "second_factors", "secrets",
     "service_coverage", "sessions", "sign_in_links",
-    "target_summaries", "targets", "technologies", "tools",
+    "target_summaries", "targets", "technologies", "tickets", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",
     "work_kinds", "work_starts", "worker_losses",

@@ -11,7 +11,6 @@ from runlane.db.tables.base import (
     nullable,
     required,
     table,
-    tenant_fk,
     unique,
     uuid_pk,
     workspace_id,
@@ -23,31 +22,26 @@ notification_rules = table(
     uuid_pk(),
     workspace_id(),
     required("name", sa.Text),
-    required("event_types", ARRAY(sa.Text), default="'{}'"),  # Types or prefixes; empty matches all.
-    required("min_severity", sa.Text),
-    nullable("target_id", sa.Uuid),
+    required("filter", JSONB, default="'{}'"),
     required("recipients", ARRAY(sa.Text), default="'{}'"),  # API key names; empty means all readers.
     required("enabled", sa.Boolean, default="true"),
     nullable("created_by", sa.Text),
     created_at(),
     required("updated_at", Timestamp, default=NOW),
     unique("workspace_id", "name"),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
 )
 
-# A temporary mute of a rule, event type or target.
+# A temporary mute of a rule, or of the events that match a filter.
 notification_mutes = table(
     "notification_mutes",
     uuid_pk(),
     workspace_id(),
     nullable("rule", sa.Text),  # Rule name, because the default rule has no row.
-    nullable("event_type", sa.Text),
-    nullable("target_id", sa.Uuid),
+    required("filter", JSONB, default="'{}'"),
     required("until", Timestamp),
     nullable("reason", sa.Text),
     nullable("created_by", sa.Text),
     created_at(),
-    tenant_fk("target_id", "targets", ondelete="CASCADE"),
     index("notification_mutes_list", "workspace_id, until"),
 )
 

@@ -1,7 +1,7 @@
 """Tables for integrations and their deliveries."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -25,8 +25,7 @@ integrations = table(
     required("kind", sa.Text),
     required("name", sa.Text),
     required("config", JSONB),
-    required("events", ARRAY(sa.Text), default="'{}'"),  # Types or domain.* patterns; empty matches all.
-    required("min_severity", sa.Text, default="'info'"),
+    required("filter", JSONB, default="'{}'"),
     required("is_ordered", sa.Boolean, default="false"),
     required("status", sa.Text, default="'active'"),
     nullable("disabled_reason", sa.Text),
@@ -115,6 +114,16 @@ delivery_attempts = table(
     required("ended_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("delivery_id", "attempt"),
     tenant_fk("delivery_id", "deliveries", ondelete="CASCADE"),
+)
+
+# A finding that was announced to a tracker. It outlives the deliveries.
+tickets = table(
+    "tickets",
+    required("workspace_id", sa.Uuid),
+    required("integration_id", sa.Uuid),
+    required("subject", sa.Text),
+    sa.PrimaryKeyConstraint("integration_id", "subject"),
+    tenant_fk("integration_id", "integrations", ondelete="CASCADE"),
 )
 
 # A count of the recent events for one chat, of one type and run. Above a threshold they become a digest.

@@ -72,7 +72,7 @@ SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORD
 _LEVELS: Final = "(ARRAY['info', 'low', 'medium', 'high', 'critical'])"
 
 
-def _lookup_sql(table: str, condition: str) -> str:
+def lookup_sql(table: str, condition: str) -> str:
     """Return a join operand that looks up the rows of `table` once for each preceding row.
 
     The planner expects a workspace that is newer than the statistics to have a single row, so a plain join
@@ -82,13 +82,14 @@ def _lookup_sql(table: str, condition: str) -> str:
     return f"LATERAL (SELECT * FROM {table} WHERE {condition} OFFSET 0)"
 
 
-SYNC_MEMBERSHIP: Final = f"""
-WITH looked AS MATERIALIZED (
+def match_rules_sql(hosts: str, condition: str) -> str:
+    """Build CTEs that evaluate the rules of the projects `$3`. The last is `matched (project_id, asset_id)`.
+
+    `hosts` is a FROM item with the alias `a` and the columns of `assets`, and `condition` filters it.
+    """
+    return f"""looked AS MATERIALIZED (
   SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags
-  FROM unnest($2::uuid[]) AS wanted (id)
-  CROSS JOIN {_lookup_sql("assets", "id = wanted.id")} a
-  CROSS JOIN {containing_sql("a")} t
-  WHERE a.workspace_id = $1 AND a.gone_at IS NULL
+  FROM {hosts} CROSS JOIN {containing_sql("a")} t WHERE {condition}
 ), rules AS MATERIALIZED (
   SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])
 ), facts AS MATERIALIZED (
@@ -100,21 +101,21 @@ WITH looked AS MATERIALIZED (
   UNION ALL
   SELECT l.id, 'port', s.port::text
   FROM looked l
-  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+  JOIN {lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
     ON s.closed_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'port')
   UNION ALL
   SELECT l.id, 'technology', lower(h.name)
   FROM looked l
-  JOIN {_lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
+  JOIN {lookup_sql("asset_services", "workspace_id = l.workspace_id AND asset_id = l.id")} s
     ON s.closed_at IS NULL
-  JOIN {_lookup_sql("technologies", "workspace_id = s.workspace_id AND service_id = s.id")} h
+  JOIN {lookup_sql("technologies", "workspace_id = s.workspace_id AND service_id = s.id")} h
     ON h.gone_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'technology')
   UNION ALL
   SELECT l.id, 'severity', least.level
   FROM looked l
-  JOIN {_lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
+  JOIN {lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
     ON v.{IS_OPEN}
   CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.effective_severity)]) least (level)
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
@@ -124,7 +125,15 @@ WITH looked AS MATERIALIZED (
   SELECT r.project_id, l.id
   FROM looked l CROSS JOIN unnest(l.addresses) address
   JOIN rules r ON CASE r.kind WHEN 'cidr' THEN address <<= r.value::inet ELSE false END
-), members AS (
+)"""
+
+
+_WANTED_ASSETS: Final = (
+    f"unnest($2::uuid[]) AS wanted (id) CROSS JOIN {lookup_sql('assets', 'id = wanted.id')} a"
+)
+
+SYNC_MEMBERSHIP: Final = f"""
+WITH {match_rules_sql(_WANTED_ASSETS, "a.workspace_id = $1 AND a.gone_at IS NULL")}, members AS (
   SELECT project_id, asset_id FROM project_assets
   WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])
 ), removed AS (
@@ -148,10 +157,10 @@ _ASSET_ORIGINS: Final = f"""
 SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
        coalesce(max(h.hops), 0)::int AS hops
 FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
-LEFT JOIN {_lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
-JOIN {_lookup_sql("assets", "id = coalesce(e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
-LEFT JOIN {_lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
-LEFT JOIN {_lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
+LEFT JOIN {lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
+JOIN {lookup_sql("assets", "id = coalesce(e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
+LEFT JOIN {lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
+LEFT JOIN {lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
   ON h.workspace_id = $1
 GROUP BY a.id
 """
@@ -170,7 +179,7 @@ SELECT a.id AS asset_id, h.id AS run_id,
        CASE WHEN a.created_at < $3 THEN 0 ELSE coalesce(h.hops, 0)::int END AS hops
 FROM (SELECT id, run_id, created_at FROM assets
       WHERE workspace_id = $1 AND ($2::uuid IS NULL OR id > $2) ORDER BY id LIMIT $4) a
-LEFT JOIN {_lookup_sql("job_histories", "id = a.run_id")} h ON h.workspace_id = $1
+LEFT JOIN {lookup_sql("job_histories", "id = a.run_id")} h ON h.workspace_id = $1
 ORDER BY a.id
 """
 
@@ -201,12 +210,12 @@ INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, ru
 SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
 FROM {members}
 JOIN projects p ON p.id = m.project_id
-JOIN {_lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
+JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
 CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
-  AND NOT EXISTS (SELECT FROM {_lookup_sql("job_histories", "id = m.run_id")} i
+  AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
                   WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
 """
@@ -221,9 +230,9 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
   SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
   FROM unnest($3::uuid[]) AS wanted (id)
-  CROSS JOIN {_lookup_sql("vulnerabilities", "id = wanted.id")} v
-  CROSS JOIN {_lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
-  LEFT JOIN {_lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
+  CROSS JOIN {lookup_sql("vulnerabilities", "id = wanted.id")} v
+  CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
+  LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
   WHERE v.workspace_id = $1) m""",
     f"""AND o.entry ? 'projects'
   AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",

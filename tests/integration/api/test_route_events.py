@@ -93,7 +93,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/schedules/{schedule_id}", None),
     ("PUT /v1/notifications/rules", {"name": "sample"}),
     ("DELETE /v1/notifications/rules/{rule_id}", None),
-    ("POST /v1/notifications/mutes", {"type": "scan", "for_s": 3_600}),
+    ("POST /v1/notifications/mutes", {"types": ["scan.*"], "for_s": 3_600}),
     ("DELETE /v1/notifications/mutes/{mute_id}", None),
     ("POST /v1/pauses", {"toolset": "probe"}),
     ("DELETE /v1/pauses/{pause_id}", None),

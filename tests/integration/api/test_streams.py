@@ -130,13 +130,13 @@ async def test_reconnect_to_another_replica_has_no_gaps_or_duplicates(
         open_api(offline, pool) as other_api,
         served(other_api.app) as other,
     ):
-        reader = Reader(f"{one}{EVENTS}?type=job", key)
+        reader = Reader(f"{one}{EVENTS}?type=job.*", key)
         async with reading(reader):
             await until(lambda: reader.names() == ["ready"])
             await sequence_events(pool, sent[:300])
             await until(lambda: len(reader.ids()) > 100)
         await sequence_events(pool, sent[300:600])
-        reader.url = f"{other}{EVENTS}?type=job"
+        reader.url = f"{other}{EVENTS}?type=job.*"
         async with reading(reader):
             await until(lambda: len(reader.ids()) > 400)
             await sequence_events(pool, sent[600:])
@@ -163,7 +163,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
         open_api(offline, pool) as other_api,
         served(other_api.app) as other,
     ):
-        reader, slow = Reader(f"{one}{stream}?type=job", key), Reader(f"{other}{stream}?type=job", key)
+        reader, slow = Reader(f"{one}{stream}?type=job.*", key), Reader(f"{other}{stream}?type=job.*", key)
         async with reading(slow), reading(reader):
             await until(lambda: reader.names() == slow.names() == ["ready"])
             hub = other_api.app.state.resources.events
@@ -171,7 +171,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
             async with _held(hub):
                 await publish(0, 3)
                 await until(lambda: len(reader.ids()) == 3)
-                resumed = Reader(f"{other}{stream}?type=job", key, list(reader.seen), reader.last_id)
+                resumed = Reader(f"{other}{stream}?type=job.*", key, list(reader.seen), reader.last_id)
                 async with reading(resumed):
                     await until(lambda: len(hub._subscribers) == 2)
                     await publish(3, 6)
@@ -241,7 +241,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
     run_id = uuid4()
     async with served(api.app) as url:
         ann, ben, other = (Reader(f"{url}{NOTIFICATIONS}", key) for key in keys)
-        events = Reader(f"{url}{EVENTS}?severity=medium", keys[2])
+        events = Reader(f"{url}{EVENTS}?min_severity=medium", keys[2])
         async with reading(ann), reading(ben), reading(other), reading(events):
             await until(lambda: all(reader.seen for reader in (ann, ben, other, events)))
             await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
@@ -270,7 +270,7 @@ async def test_stalled_client_is_disconnected_without_delaying_others(
     hub = api.app.state.resources.events
     sent = [failed(workspace_id, reason="long enough " * 160) for _ in range(3_000)]
     async with served(api.app) as url, idling(url, key) as slow:
-        quick = Reader(f"{url}{EVENTS}?type=job", key)
+        quick = Reader(f"{url}{EVENTS}?type=job.*", key)
         async with reading(quick):
             await until(lambda: quick.seen and len(hub._subscribers) == 2)
             for start in range(0, len(sent), 100):
@@ -328,7 +328,7 @@ async def test_keep_alive_advances_the_last_event_id(
     theirs = await insert_workspace(pool, "theirs")
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
-        reader = Reader(f"{url}{EVENTS}?type=job", key)
+        reader = Reader(f"{url}{EVENTS}?type=job.*", key)
         async with reading(reader):
             await until(lambda: reader.seen)
             await sequence_events(pool, [failed(theirs) for _ in range(50)])

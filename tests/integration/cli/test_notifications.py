@@ -25,7 +25,7 @@ async def test_notification_rule_list_read_and_mute_commands(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run(
-            "alert", "notification", "rule", "set", "mine", "--type", "job", "--to", "test"
+            "alert", "notification", "rule", "set", "mine", "--type", "job.*", "--to", "test"
         )
         await notify(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
         listed = await terminal.run("alert", "notification", "list", "--unread", "--json")
@@ -34,14 +34,14 @@ async def test_notification_rule_list_read_and_mute_commands(
         read = await terminal.run("alert", "notification", "read", rows[0]["id"], "--json")
         neither = await terminal.run("alert", "notification", "read")
         muted = await terminal.run(
-            "alert", "notification", "mute", "--type", "job", "--minutes", "5", "--json"
+            "alert", "notification", "mute", "--type", "job.*", "--minutes", "5", "--json"
         )
         removed = await terminal.run("alert", "notification", "rule", "delete", "mine")
 
     assert (saved.code, saved.err) == (0, "Saved rule mine.\n")
     assert (len(rows), read.json) == (2, {"changed": 1})
     assert neither.code == ExitCode.USAGE
-    assert (muted.json["type"], removed.code) == ("job", 0)
+    assert (muted.json["types"], removed.code) == (["job.*"], 0)
 
 
 def _restore_sigint() -> None:
@@ -59,7 +59,7 @@ async def test_event_tail_resumes_after_an_id_until_interrupted(
     lines: list[dict[str, object]] = []
     async with served(api.app) as url:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "runlane.cli", "alert", "event", "tail", "--type", "job", "--json",
+            sys.executable, "-m", "runlane.cli", "alert", "event", "tail", "--type", "job.*", "--json",
             "--after", str(newest),
             cwd=tmp_path, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             preexec_fn=_restore_sigint,

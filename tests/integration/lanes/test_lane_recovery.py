@@ -12,13 +12,14 @@ from lanes.consumer.unordered import UnorderedConsumer
 from lanes.relays.outbox import OutboxRelay
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.alerts.notifications import rules
-from runlane.alerts.notifications.rules import NewRule
+from runlane.alerts.notifications.model import RoutingRule
 from runlane.bridge.bus import checkpoints, stream
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import Lane, Severity
+from runlane.bridge.events import Lane
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
+from runlane_sdk import EventFilter
 from tests.support.bus.crashing_lanes import SINKS, handle_and_die
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, respond_with
 from tests.support.bus.event_bus import CAP, cancelled, lane, produce, publish, quick_lanes, running
@@ -45,7 +46,7 @@ WRITTEN = {
 async def _lanes_and_a_recipient(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
+        await rules.save_rule(conn, workspace_id, RoutingRule("all", EventFilter()), AuditContext())
         for sink in SINKS:
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
 

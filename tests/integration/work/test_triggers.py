@@ -9,6 +9,7 @@ import pytest
 
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events.filters import EventFacts
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.settings import Settings
@@ -88,8 +89,8 @@ async def test_schedule_follows_the_latest_code(
     [
         ({"cron": "61 * * * *"}, "Invalid minute"),
         ({"cron": "@daily", "time_zone": "Mars"}, "Unknown time zone"),
-        ({"on": ("finding.new",)}, "vulnerability.detected"),
-        ({"on": ("work_item.done",)}, "use one of"),
+        ({"on": ("finding.detected",)}, "Did you mean 'vulnerability.detected'"),
+        ({"on": ("work_item.done",)}, "A task cannot receive"),
         ({"on": ("paid",)}, "emitted:NAME"),
         ({"on": ("emitted:Paid!",)}, "emitted:NAME"),
     ],
@@ -167,7 +168,9 @@ async def publish(pool: Pool, *envelopes: Envelope) -> int:
     """Hand events to the tasks, and return the number of items that have not been cancelled."""
     time = datetime.now(UTC) + timedelta(hours=1)
     async with pool.acquire() as conn, conn.transaction():
-        await triggers.enqueue_for_events(conn, [triggers.TaskEvent(e, time, (e.type,)) for e in envelopes])
+        await triggers.enqueue_for_events(
+            conn, [triggers.TaskEvent(e, time, EventFacts.of(e)) for e in envelopes]
+        )
     return int(await pool.fetchval("SELECT count(*) FROM work_items WHERE status <> 'cancelled'"))
 
 

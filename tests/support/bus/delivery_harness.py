@@ -26,7 +26,7 @@ from runlane.alerts.integrations.service import NewIntegration
 from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.bridge.events.payloads.inventory import VulnerabilityDetected
 from runlane.bridge.events.payloads.scanning import JobCancelled
@@ -34,6 +34,7 @@ from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.settings import Settings
+from runlane_sdk.event_filter import EventFilter, MinSeverity
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, sender
 
 BROWSER_URL = "https://runlane.test"
@@ -91,7 +92,7 @@ class DeliveryHarness:
         url: str,
         *,
         events: Sequence[str] = (),
-        min_severity: Severity = Severity.INFO,
+        min_severity: MinSeverity | None = None,
         is_ordered: bool = False,
         workspace_id: UUID | None = None,
     ) -> UUID:
@@ -102,8 +103,7 @@ class DeliveryHarness:
                 IntegrationKind.WEBHOOK,
                 f"hook {uuid4()}",
                 {"url": url},
-                events=events,
-                min_severity=min_severity,
+                filter=EventFilter(types=tuple(events), min_severity=min_severity),
                 is_ordered=is_ordered,
                 signing_key=generate_signing_key(),
             )

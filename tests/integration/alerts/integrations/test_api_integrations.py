@@ -18,7 +18,6 @@ from runlane.alerts.integrations import secrets
 from runlane.alerts.integrations.replay import BackfillFilter, backfill
 from runlane.alerts.integrations.secrets import MAX_RETIRED_KEYS, IntegrationRef, decrypt_secrets
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import Severity
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
@@ -49,7 +48,7 @@ HOOK = {
     "name": "siem",
     "config": {"url": "https://hooks.example.com/in"},
     "secrets": {"header.X-Token": SECRET},
-    "events": ["job.*"],
+    "types": ["job.*"],
 }
 
 
@@ -82,7 +81,7 @@ async def test_every_change_to_an_integration_emits_an_event(caller: Caller, poo
     twice = await caller.http.post(PATH, json=HOOK)
     shown = await caller.http.get(path)
     tag = {"If-Match": shown.headers["ETag"]}
-    edited = await caller.http.patch(path, json={"events": [], "name": "other"}, headers=tag)
+    edited = await caller.http.patch(path, json={"types": [], "name": "other"}, headers=tag)
     stale = await caller.http.patch(path, json={"name": "third"}, headers=tag)
     for action in ("disable", "disable", "enable", "enable"):
         assert (await caller.http.post(f"{path}/{action}", json={})).status_code == 200
@@ -101,7 +100,7 @@ async def test_every_change_to_an_integration_emits_an_event(caller: Caller, poo
     )
     assert [tuple(row) for row in audited] == [
         ("integration.connected", None),
-        ("integration.settings.updated", ["name", "events"]),
+        ("integration.settings.updated", ["name", "filter"]),
         ("integration.settings.updated", ["status"]),
         ("integration.settings.updated", ["status"]),
         ("integration.disconnected", None),
@@ -139,8 +138,8 @@ async def test_secrets_cannot_be_read_or_redirected_to_another_url(
         ({"config": {"url": "https://127.0.0.1/"}}, "integration.config"),
         ({"config": {"url": "http://example.com/"}}, "integration.config"),
         ({"config": {}}, "integration.config"),
-        ({"events": ["no.such"]}, "integration.events"),
-        ({"events": ["notification.*"]}, "integration.events"),
+        ({"types": ["no.such"]}, "filter.no_match"),
+        ({"types": ["notification.*"]}, "filter.no_match"),
         ({"min_severity": "none"}, "request.invalid"),
         ({"kind": "pigeon"}, "request.invalid"),
         ({"secrets": {"header.Host": "x"}}, "integration.config"),
@@ -222,7 +221,7 @@ async def test_deliveries_can_be_inspected_and_replayed(api: ApiHarness, caller:
 async def test_read_only_key_sees_masked_urls(api: ApiHarness, caller: Caller) -> None:
     token = "XQ4f9sYc7hQ2LmZ8wpB3"
     url = f"https://hooks.example.com:8443/in/{token}"
-    created = await create_webhook(caller, config={"url": url}, events=[])
+    created = await create_webhook(caller, config={"url": url}, types=[])
     async with api.caller_in(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
         seen = [await reader.http.get(f"{PATH}/{created['id']}"), await reader.http.get(PATH)]
         events = await reader.http.get("/v1/events")
@@ -258,22 +257,20 @@ async def test_backfill_delivers_each_past_event_once(api: ApiHarness, caller: C
     await sequence_events(pool, [*old, *findings, cancelled(other_tenant)])
     since = {"since": (await pool.fetchval("SELECT now() - interval '1 hour'")).isoformat()}
     async with open_deliveries(api, caller) as harness, receiver(ok) as target:
-        hook = await harness.add_webhook(
-            target.url, events=["job.*", "vulnerability.*"], min_severity=Severity.INFO
-        )
-        high_only = await harness.add_webhook(target.url, min_severity=Severity.HIGH)
+        hook = await harness.add_webhook(target.url, events=["job.*", "vulnerability.*"])
+        high_only = await harness.add_webhook(target.url, min_severity="high")
         # not backfilled, because the integration already exists
         await sequence_events(pool, [cancelled(caller.workspace_id)])
         responses = [
             await caller.http.post(f"{PATH}/{hook}/backfill", json=since | more)
-            for more in ({"events": ["vulnerability.detected"]}, {}, {})
+            for more in ({"types": ["vulnerability.detected"]}, {}, {})
         ]
         responses.append(await caller.http.post(f"{PATH}/{high_only}/backfill", json=since))
         while await harness.deliver(hook) or await harness.deliver(high_only):
             pass
         refused = [
             await caller.http.post(f"{PATH}/{hook}/backfill", json=body)
-            for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"events": ["notification.*"]})
+            for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"types": ["notification.*"]})
         ]
         async with api.caller_in(caller.workspace_id, ["integrations:read"]) as reader:
             forbidden = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
@@ -287,7 +284,7 @@ async def test_backfill_delivers_each_past_event_once(api: ApiHarness, caller: C
     delivered = [request.headers["webhook-id"] for request in target.received]
     assert sorted(delivered) == sorted(str(item.id) for item in (*old, *findings, findings[1]))
     assert_problem(refused[0], 422, "integration.time")
-    assert_problem(refused[1], 422, "integration.events")
+    assert_problem(refused[1], 422, "filter.no_match")
     assert_problem(forbidden, 403, "key.scope")
     assert len(await harness.list_events("operator.")) == 3
 
@@ -391,11 +388,11 @@ async def test_preset_sets_the_filter_that_suits_the_kind(caller: Caller) -> Non
     github = {"kind": "github", "name": "g", "config": {"repository": "a/b"}, "secrets": {"token": "t"}}
     new = ["vulnerability.detected", "vulnerability.reopened"]
 
-    hook = await create_webhook(caller, events=[], preset="urgent-findings")
-    tracker = await create_webhook(caller, **github, events=[], preset="new-findings", min_severity="low")
+    hook = await create_webhook(caller, types=[], preset="urgent-findings")
+    tracker = await create_webhook(caller, **github, types=[], preset="new-findings", min_severity="low")
     refused = await caller.http.post(PATH, json={**github, "preset": "failures"})
 
-    assert (hook["events"], hook["min_severity"]) == (new, "high")
+    assert (hook["types"], hook["min_severity"]) == (new, "high")
     closing = ["vulnerability.resolved", "vulnerability.closed", "vulnerability.status.updated"]
-    assert (tracker["events"], tracker["min_severity"]) == ([*new, *closing], "low")
+    assert (tracker["types"], tracker["min_severity"]) == ([*new, *closing], "low")
     assert "cannot use the preset 'failures'. Use urgent-findings" in refused.json()["detail"]

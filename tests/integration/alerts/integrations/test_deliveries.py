@@ -20,7 +20,6 @@ from runlane.alerts.integrations.model import BREAKER_THRESHOLD, DeliveryOutcome
 from runlane.alerts.integrations.secrets import decrypt_secrets
 from runlane.alerts.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import Severity
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepPart
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, cancelled, respond_with
@@ -51,7 +50,7 @@ async def test_integration_receives_only_matching_events_of_its_workspace(
     everything = await delivery_harness.add_webhook(UNREACHABLE_URL)
     jobs = await delivery_harness.add_webhook(UNREACHABLE_URL, events=["job.*"])
     findings = await delivery_harness.add_webhook(UNREACHABLE_URL, events=["vulnerability.detected"])
-    high_only = await delivery_harness.add_webhook(UNREACHABLE_URL, min_severity=Severity.HIGH)
+    high_only = await delivery_harness.add_webhook(UNREACHABLE_URL, min_severity="high")
     foreign = await delivery_harness.add_webhook(UNREACHABLE_URL, workspace_id=other)
     event = cancelled(delivery_harness.workspace_id)
 

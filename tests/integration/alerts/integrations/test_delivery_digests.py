@@ -95,7 +95,7 @@ async def test_only_the_events_that_a_chat_receives_count(
 ) -> None:
     await delivery_harness.add_chat(UNREACHABLE_URL)
     urgent, run_id = await delivery_harness.add_chat(UNREACHABLE_URL), uuid4()
-    await pool.execute("UPDATE integrations SET min_severity = 'high' WHERE id = $1", urgent)
+    await pool.execute("UPDATE integrations SET filter = $2 WHERE id = $1", urgent, {"min_severity": "high"})
     severities: list[FindingSeverity] = ["low", "medium", "high"]
 
     await delivery_harness.enqueue(

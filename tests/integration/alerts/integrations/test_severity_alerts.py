@@ -55,10 +55,10 @@ async def apply_steps(harness: MergeHarness, steps: list[Any], patch: pytest.Mon
 
 async def add_urgent(harness: DeliveryHarness, kind: IntegrationKind) -> None:
     await harness.pool.execute(
-        "UPDATE integrations SET kind = $2, events = $3, min_severity = 'high' WHERE id = $1",
+        "UPDATE integrations SET kind = $2, filter = $3 WHERE id = $1",
         await harness.add_chat(UNREACHABLE_URL),
         kind,
-        list_presets(kind)[Preset.URGENT_FINDINGS].events,
+        {"types": list_presets(kind)[Preset.URGENT_FINDINGS].types, "min_severity": "high"},
     )
 
 

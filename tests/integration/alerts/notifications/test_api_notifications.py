@@ -66,15 +66,15 @@ async def test_rules_are_replaced_by_name_and_deletion_restores_the_default(
     assert await names() == [("default", True)]
     body = {
         "name": "ours",
-        "types": ["vulnerability", "job.failed"],
-        "severity": "low",
+        "types": ["vulnerability.*", "job.failed"],
+        "min_severity": "low",
         "recipients": ["test"],
     }
     first = await caller.http.put(f"{ROOT}/rules", json=body)
-    again = await caller.http.put(f"{ROOT}/rules", json=body | {"severity": "high"})
+    again = await caller.http.put(f"{ROOT}/rules", json=body | {"min_severity": "medium"})
     assert (first.status_code, again.status_code) == (200, 200), again.text
     assert first.json()["id"] == again.json()["id"]
-    assert (again.json()["severity"], again.json()["types"]) == ("high", ["job.failed", "vulnerability"])
+    assert (again.json()["min_severity"], again.json()["types"]) == ("medium", body["types"])
     own = (await caller.http.put(f"{ROOT}/rules", json={"name": "default", "enabled": False})).json()
     assert await names() == [("default", False), ("ours", False)]
 
@@ -90,12 +90,12 @@ async def test_rules_are_replaced_by_name_and_deletion_restores_the_default(
 
 async def test_rule_that_can_never_match_is_rejected(caller: Caller) -> None:
     for body, status, code in (
-        ({"types": ["job.created"]}, 422, "notification.type"),
-        ({"types": ["no.such"]}, 422, "notification.type"),
-        ({"types": ["notification"]}, 422, "notification.type"),
+        ({"types": ["job.created"]}, 422, "filter.no_match"),
+        ({"types": ["no.such"]}, 422, "filter.no_match"),
+        ({"types": ["notification.*"]}, 422, "filter.no_match"),
         ({"recipients": ["nobody"]}, 422, "notification.recipient"),
-        ({"severity": "none"}, 422, "request.invalid"),
-        ({"target_id": str(UUID(int=1))}, 404, "target.not_found"),
+        ({"min_severity": "none"}, 422, "request.invalid"),
+        ({"scope": {"targets": [str(UUID(int=1))]}}, 404, "target.not_found"),
     ):
         assert_problem(await caller.http.put(f"{ROOT}/rules", json={"name": "x", **body}), status, code)
 
@@ -106,14 +106,14 @@ async def test_mute_is_listed_until_deleted(caller: Caller) -> None:
     )
     assert created.status_code == 201, created.text
     (listed,) = (await caller.http.get(f"{ROOT}/mutes")).json()["items"]
-    assert (listed["rule"], listed["reason"], listed["type"]) == ("default", "move", None)
+    assert (listed["rule"], listed["reason"], listed["types"]) == ("default", "move", [])
 
     for body, status, code in (
         ({"rule": "none", "for_s": 60}, 404, "notification_rule.not_found"),
-        ({"type": "job.created", "for_s": 60}, 422, "notification.type"),
-        ({"target_id": str(uuid4()), "for_s": 60}, 404, "target.not_found"),
-        ({"rule": "default", "type": "job", "for_s": 60}, 422, "request.invalid"),
-        ({"type": "job", "for_s": 1}, 422, "request.invalid"),
+        ({"types": ["job.created"], "for_s": 60}, 422, "filter.no_match"),
+        ({"scope": {"targets": [str(uuid4())]}, "for_s": 60}, 404, "target.not_found"),
+        ({"for_s": 60}, 422, "request.invalid"),
+        ({"types": ["job.*"], "for_s": 1}, 422, "request.invalid"),
     ):
         assert_problem(await caller.http.post(f"{ROOT}/mutes", json=body), status, code)
     assert (await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")).status_code == 200

@@ -13,12 +13,10 @@ from lanes.consumer import base
 from lanes.sinks.notifications import NotificationSink
 from runlane.alerts.notifications import rules
 from runlane.alerts.notifications import service as notification_service
-from runlane.alerts.notifications.model import MAX_DIGEST_IDS, MuteScope, count_within_row_limit
-from runlane.alerts.notifications.rules import NewMute, NewRule
+from runlane.alerts.notifications.model import MAX_DIGEST_IDS, Mute, RoutingRule, count_within_row_limit
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import EVENT_CATALOG, BusEvent, Severity, envelope
+from runlane.bridge.events import BusEvent
 from runlane.bridge.events.digests import DIGEST_THRESHOLD
-from runlane.bridge.events.payloads import inventory
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Pool
@@ -26,6 +24,7 @@ from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
 from runlane.workspaces import api_keys
+from runlane_sdk import EventFilter
 from tests.support.bus.delivery_harness import detected
 from tests.support.bus.event_bus import are_published, lane, produce, quick_lanes, relay, running
 from tests.support.bus.inboxes import add_key, cancelled, failed, notify, read_inbox
@@ -71,7 +70,7 @@ async def test_minor_events_are_relevant_only_from_the_first_rule_on(pool: Pool,
     other_id = await insert_workspace(pool, "other")
     async with pool.acquire() as conn:
         created_at = await conn.fetchval(
-            """INSERT INTO notification_rules (workspace_id, name, min_severity) VALUES ($1, 'all', 'info')
+            """INSERT INTO notification_rules (workspace_id, name) VALUES ($1, 'all')
                RETURNING created_at""",
             workspace_id,
         )
@@ -95,7 +94,7 @@ async def test_cancelling_a_large_run_creates_one_digest_per_recipient(
 ) -> None:
     for name in ("ann", "ben"):
         await add_key(pool, settings, workspace_id, name)
-    await save_rule(pool, NewRule(workspace_id, "all", [], Severity.INFO))
+    await save_rule(pool, workspace_id, EventFilter())
     run_id = uuid4()
 
     for _ in range(100):
@@ -208,7 +207,7 @@ async def test_each_run_has_its_own_digest_with_its_highest_severity(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
-    await save_rule(pool, NewRule(workspace_id, "all", ["vulnerability"], Severity.LOW))
+    await save_rule(pool, workspace_id, EventFilter(types=("vulnerability.*",), min_severity="low"))
     runs = (uuid4(), uuid4())
     for run_id in runs:
         await notify(pool, [detected(workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD + 5)])
@@ -270,46 +269,13 @@ async def test_digest_closes_after_an_idle_minute(pool: Pool, settings: Settings
     assert [row["events"] for row in await read_inbox(pool, "ann")][-2:] == [10, 1]
 
 
-async def test_target_rule_matches_through_the_asset(
-    pool: Pool, settings: Settings, workspace_id: UUID
-) -> None:
-    for name in ("ann", "ben"):
-        await add_key(pool, settings, workspace_id, name)
-    target = await pool.fetchval(
-        "INSERT INTO targets (workspace_id, kind, value, tags) VALUES ($1, 'domain', 'a.test', '{shop}')"
-        " RETURNING id",
-        workspace_id,
-    )
-    asset = await pool.fetchval(
-        "INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)"
-        " VALUES ($1, $2, 'a.test', now(), now()) RETURNING id",
-        workspace_id,
-        target,
-    )
-    await save_rule(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, enabled=False))
-    target_rule = NewRule(workspace_id, "one", ["vulnerability"], Severity.LOW, target, recipients=["ann"])
-    await save_rule(pool, target_rule)
-    found = inventory.VulnerabilityDetected(
-        vulnerability_id=uuid4(), asset_id=asset, check_id="x", severity="high", url=None
-    )
-    subject = names.vulnerability_subject(found.vulnerability_id)
-    event = envelope(EVENT_CATALOG.vulnerability.detected, found, workspace_id=workspace_id, subject=subject)
-
-    await notify(pool, [event, failed(workspace_id)])
-
-    assert [(row["type"], row["target_id"]) for row in await read_inbox(pool, "ann")] == [
-        ("vulnerability.detected", target)
-    ]
-    assert not await read_inbox(pool, "ben")
-
-
 async def test_mute_suppresses_notifications_until_it_expires(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        request = NewMute(workspace_id, MuteScope(type="job"), timedelta(hours=1))
-        await rules.create_mute(conn, request, AuditContext())
+        mute = Mute(filter=EventFilter(types=("job.*",)))
+        await rules.create_mute(conn, workspace_id, mute, timedelta(hours=1), AuditContext())
 
     await notify(pool, [failed(workspace_id)])
     assert await read_inbox(pool, "ann") == []
@@ -335,8 +301,8 @@ async def test_retention_prunes_old_notifications_and_expired_mutes(
         " WHERE id = (SELECT id FROM notifications ORDER BY id LIMIT 1)"
     )
     await pool.execute(
-        "INSERT INTO notification_mutes (workspace_id, event_type, until)"
-        " VALUES ($1, 'job', now() - interval '2 days'), ($1, 'job', now())",
+        "INSERT INTO notification_mutes (workspace_id, rule, until)"
+        " VALUES ($1, 'default', now() - interval '2 days'), ($1, 'default', now())",
         workspace_id,
     )
 
@@ -370,6 +336,6 @@ async def test_digest_lookup_uses_its_index(pool: Pool, settings: Settings, work
     assert "Seq Scan on notifications" not in plan
 
 
-async def save_rule(pool: Pool, request: NewRule) -> None:
+async def save_rule(pool: Pool, workspace_id: UUID, event_filter: EventFilter) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        await rules.save_rule(conn, request, AuditContext())
+        await rules.save_rule(conn, workspace_id, RoutingRule("all", event_filter), AuditContext())

@@ -148,7 +148,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ),
     ("/integrations/{integration_id}/edit", {"config_url": "https://example.com/new"}, "example.com/new"),
     ("/integrations/{integration_id}/events", {"preset": "new-hosts"}, "New hosts and open ports"),
-    ("/integrations/{integration_id}/events", {"events": "job.failed"}, "Events job.failed"),
+    ("/integrations/{integration_id}/events", {"type": "job.failed"}, "Events job.failed"),
     ("/integrations/new/github", {"name": "g", "config_repository": "a/b", "secrets_token": "t"}, "a/b"),
     (
         "/integrations/new/jira",

@@ -188,16 +188,16 @@ async def test_members_have_their_own_inbox_and_preferences(api: ApiHarness, cal
             of_key = (await caller.http.get("/v1/notifications/count")).json()["unread"]
             return [*(len(select(page, "tr[data-key]")) for page in pages), of_key]
 
-        rule = {"name": "all", "severity": "info", "recipients": [long_name]}
+        rule = {"name": "all", "min_severity": "info", "recipients": [long_name]}
         assert (await caller.http.put("/v1/notifications/rules", json=rule)).is_success
         await notify(api.pool, [failed(workspace_id), cancelled(workspace_id, workspace_id)])
         assert await count_unread() == [1, 2, 1]
         await namesake.submit("/notifications/read-all")
         await namesake.submit("/notifications/preferences", {"min_severity": "high"})
-        await other.submit("/notifications/preferences", {"muted_types": "job"})
+        await other.submit("/notifications/preferences", {"muted_types": "job.*"})
         await notify(api.pool, [failed(workspace_id)])
         assert await count_unread() == [0, 2, 2]
-        assert form_values(await other.open("/notifications/preferences"))["muted_types"] == ["job"]
+        assert form_values(await other.open("/notifications/preferences"))["muted_types"] == ["job.*"]
 
     assert await api.pool.fetchval("SELECT count(DISTINCT recipient) FROM notifications") == 3
     with pytest.raises(Invalid, match="member/"):

@@ -76,7 +76,9 @@ async def test_pages_may_start_and_end_inside_a_row(
     async with pool.acquire() as conn:
         while not found or after:
             request = PageRequest(limit=11, after=after)
-            page = await queries.list_events(conn, workspace_id, queries.EventFilter(name), request)
+            page = await queries.list_events(
+                conn, workspace_id, queries.EventSearch([name] if name else None), request
+            )
             found, after = found + [row.event_id for row in page.items], page.next
 
     assert found == [event.id for event in reversed(events) if name in (None, event.type)]
@@ -110,15 +112,15 @@ async def test_reads_touch_few_rows_of_the_outbox(
     if has_statistics:
         async with open_connection(database.owner) as owner:
             await owner.execute("ANALYZE outbox_batches")
-    page, by_type = PageRequest(limit=50, after="15000"), queries.EventFilter("job.created")
+    page, by_type = PageRequest(limit=50, after="15000"), queries.EventSearch(["job.created"])
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT set_config('plan_cache_mode', $1, true)", plans)
         reads: dict[str, Callable[[], Awaitable[object]]] = {
             "range": partial(outbox.read, conn, 10_000, 30_000, 150),
             "feed": partial(BusFeed().read, conn, 10_000, 10_150),
-            "page": partial(queries.list_events, conn, workspace_id, queries.EventFilter(), page),
+            "page": partial(queries.list_events, conn, workspace_id, queries.EventSearch(), page),
             "type": partial(queries.list_events, conn, workspace_id, by_type, PageRequest(limit=200)),
-            "all": partial(queries.list_events, conn, None, queries.EventFilter(), page),
+            "all": partial(queries.list_events, conn, None, queries.EventSearch(), page),
             "event": partial(queries.get_event, conn, workspace_id, 20_001),
             "traces": partial(outbox.get_traceparents, conn, workspace_id, [5, 20_000]),
         }

@@ -105,7 +105,7 @@ async def test_view_shows_every_event(pool: Pool, expected: list[Envelope]) -> N
 
 
 async def test_event_is_found_by_subject(pool: Pool, expected: list[Envelope], workspace_id: UUID) -> None:
-    wanted = queries.EventFilter("job.created", expected[120].subject)
+    wanted = queries.EventSearch(["job.created"], expected[120].subject)
     async with pool.acquire() as conn:
         page = await queries.list_events(conn, workspace_id, wanted, PageRequest(limit=10))
 

@@ -19,16 +19,20 @@ from runlane.alerts.integrations.model import (
     breaker_delay,
     clamp_retry_after,
     classify_status,
-    find_filter_errors,
-    list_selected_types,
-    matches_filter,
+    list_receivable_types,
     next_retry_delay,
     should_disable,
     supports_event,
 )
 from runlane.bridge.events import LEAVES, Severity
 from runlane.bridge.events.digests import get_severity, severities_from
+from runlane.bridge.events.filters import list_types
 from runlane.bridge.events.policy import is_deliverable
+from runlane_sdk import EventFilter
+
+
+def list_selected_types(kind: IntegrationKind, types: list[str]) -> list[str]:
+    return list_types(EventFilter(types=tuple(types)), list_receivable_types(kind, types))
 
 
 def test_events_caused_by_deliveries_are_not_deliverable() -> None:
@@ -52,7 +56,6 @@ def test_empty_filter_selects_only_outbound_events_with_a_severity() -> None:
 @pytest.mark.parametrize("name", ["job.completed", "work_item.done", "asset.url.discovered"])
 def test_routine_event_can_be_selected_by_name(kind: IntegrationKind, name: str) -> None:
     assert list_selected_types(kind, [name]) == [name]
-    assert not find_filter_errors(kind, [name])
 
 
 def test_pattern_selects_routine_events_for_webhooks_but_not_for_chats() -> None:
@@ -73,15 +76,8 @@ def test_finding_events_use_the_severity_of_the_finding() -> None:
     assert list(severities_from(Severity.MEDIUM)) == ["medium", "high", "critical"]
 
 
-def test_filter_entries_that_match_no_event_are_reported() -> None:
-    errors = find_filter_errors(
-        IntegrationKind.WEBHOOK, ["asset.*", "vulnerability.detected", "asset", "notification.*"]
-    )
-
-    assert errors.keys() == {"events.2", "events.3"}
-    assert find_filter_errors(IntegrationKind.GITHUB, ["asset.*"]).keys() == {"events.0"}
-    assert matches_filter("asset.*", "asset.port.opened")
-    assert not matches_filter("asset.*", "assets.port")
+def test_trackers_receive_only_finding_events() -> None:
+    assert not list_selected_types(IntegrationKind.GITHUB, ["asset.*"])
     assert not supports_event(IntegrationKind.JIRA, "asset.discovered")
 
 

@@ -1,18 +1,16 @@
 """Notification routing, mutes and digest windowing."""
 
 from datetime import UTC, datetime
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import pytest
 
 from runlane.alerts.notifications.model import (
     DEFAULT_RULE,
     Audience,
-    EventFacts,
-    MuteScope,
+    Mute,
     RoutingRule,
     digest_key,
-    is_known_pattern,
     is_own_dead_letter,
     may_notify,
     select_recipients,
@@ -20,16 +18,18 @@ from runlane.alerts.notifications.model import (
 )
 from runlane.bridge.events import EVENT_POLICY, BusEvent, Envelope, Severity
 from runlane.bridge.events.digests import DIGEST_THRESHOLD, count_individual, get_severity
+from runlane.bridge.events.filters import EventFacts
+from runlane_sdk import EventFilter, Scope
 
 RECIPIENTS = frozenset({"ann", "ben"})
-TARGET = uuid4()
+SHOP, OTHER = Scope(tags=["shop"]), Scope(tags=["other"])
 
 
-def make_facts(event_type: str, severity: Severity, *, target: UUID | None = None) -> EventFacts:
-    return EventFacts(event_type, severity, target)
+def make_facts(event_type: str, severity: Severity) -> EventFacts:
+    return EventFacts(uuid4(), event_type, severity, scopes=[SHOP])
 
 
-def route(facts: EventFacts, *rules: RoutingRule, mutes: tuple[MuteScope, ...] = ()) -> set[str]:
+def route(facts: EventFacts, *rules: RoutingRule, mutes: tuple[Mute, ...] = ()) -> set[str]:
     return set(select_recipients(facts, Audience(with_default_rule(rules), mutes, RECIPIENTS)))
 
 
@@ -47,32 +47,12 @@ def test_default_rule_notifies_everyone_from_medium_severity(severity: Severity,
 
 
 def test_rule_named_default_replaces_the_built_in_rule() -> None:
-    quiet = RoutingRule(DEFAULT_RULE, min_severity=Severity.CRITICAL, recipients=("ann",))
+    quiet = RoutingRule(DEFAULT_RULE, EventFilter(min_severity="critical"), recipients=("ann",))
 
     assert route(make_facts("job.failed", Severity.HIGH), quiet) == set()
     assert route(make_facts("job.failed", Severity.CRITICAL), quiet) == {"ann"}
     assert (
         route(make_facts("job.failed", Severity.CRITICAL), RoutingRule(DEFAULT_RULE, enabled=False)) == set()
-    )
-
-
-@pytest.mark.parametrize(
-    ("rule", "is_notified"),
-    [
-        (RoutingRule("a", types=("job",)), True),
-        (RoutingRule("a", types=("job.failed", "target")), True),
-        (RoutingRule("a", types=("job.fail",)), False),
-        (RoutingRule("a", types=("workflow.run",)), False),
-        (RoutingRule("a", target_id=TARGET), True),
-        (RoutingRule("a", target_id=uuid4()), False),
-        (RoutingRule("a", min_severity=Severity.HIGH), False),
-    ],
-)
-def test_rule_filters_by_type_target_and_severity(rule: RoutingRule, is_notified: bool) -> None:
-    facts = make_facts("job.failed", Severity.MEDIUM, target=TARGET)
-
-    assert route(facts, RoutingRule(DEFAULT_RULE, enabled=False), rule) == (
-        set(RECIPIENTS) if is_notified else set()
     )
 
 
@@ -85,17 +65,19 @@ def test_recipient_without_an_active_key_is_skipped() -> None:
 @pytest.mark.parametrize(
     ("mute", "is_notified"),
     [
-        (MuteScope(type="job"), False),
-        (MuteScope(type="job.failed"), False),
-        (MuteScope(type="job.cancelled"), True),
-        (MuteScope(target_id=TARGET), False),
-        (MuteScope(target_id=uuid4()), True),
-        (MuteScope(rule=DEFAULT_RULE), False),
-        (MuteScope(rule="other"), True),
+        (Mute(filter=EventFilter(types=("job.*",))), False),
+        (Mute(filter=EventFilter(types=("job.cancelled",))), True),
+        (Mute(filter=EventFilter(scope=SHOP)), False),
+        (Mute(filter=EventFilter(scope=OTHER)), True),
+        (Mute(DEFAULT_RULE), False),
+        (Mute("other"), True),
+        (Mute(DEFAULT_RULE, EventFilter(scope=SHOP)), False),
+        (Mute(DEFAULT_RULE, EventFilter(scope=OTHER)), True),
+        (Mute("other", EventFilter(scope=SHOP)), True),
     ],
 )
-def test_mute_applies_to_its_rule_type_or_target(mute: MuteScope, is_notified: bool) -> None:
-    facts = make_facts("job.failed", Severity.HIGH, target=TARGET)
+def test_mute_applies_to_its_rule_and_filter(mute: Mute, is_notified: bool) -> None:
+    facts = make_facts("job.failed", Severity.HIGH)
 
     assert route(facts, mutes=(mute,)) == (set(RECIPIENTS) if is_notified else set())
 
@@ -111,14 +93,6 @@ def test_notification_events_and_events_without_severity_never_notify() -> None:
     assert not [name for name in EVENT_POLICY if name.startswith("notification.") and may_notify(name)]
     assert not may_notify("job.created")
     assert not may_notify("no.such")
-    assert [
-        is_known_pattern(pattern) for pattern in ("job", "workflow.run", "notification", "job.created")
-    ] == [
-        True,
-        True,
-        False,
-        False,
-    ]
 
 
 def test_dead_letter_of_the_notifications_lane_is_recognized() -> None:

@@ -1,0 +1,198 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The parts of event filters that need the inventory: validating a scope, and finding the events in it.
+
+An event is in a scope if it concerns at least one of the scope's hosts, according to the current inventory.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+from uuid import UUID
+
+from runlane.bridge.bus.queries import EventListing, EventSearch, list_events
+from runlane.bridge.events import LEAVES
+from runlane.bridge.events.digests import get_severity
+from runlane.bridge.events.filters import EventFacts, check_filter, list_types, matches
+from runlane.core.errors import Invalid, Refused
+from runlane.db.connection import Connection
+from runlane.db.containment import contained_sql
+from runlane.db.pagination import PageRequest
+from runlane.inventory.projects.membership import lookup_sql, match_rules_sql
+from runlane.inventory.scopes import Scope, resolve_scope
+from runlane_sdk.event_filter import EventFilter
+
+SEARCH_CHUNK_SIZE: Final = 1_000
+MAX_SEARCH_CHUNKS: Final = 10
+"""Chunks of events that are searched for one page. The cursor continues from there."""
+
+
+def _referenced_sql(table: str, field: str) -> str:
+    """Join the references in one payload field (`r`) with their rows (`x`)."""
+    row = lookup_sql(table, f"id = r.id AND r.field = '{field}'")
+    return f"refs r JOIN {row} x ON x.workspace_id = $1"
+
+
+# $2 is a scope and $3 its projects. A reference stands for hosts or, with `is_tree`, also for all below them.
+# Project rules are evaluated here too, because the projects lane may not have seen a new host yet, or may
+# already have removed one that has gone.
+_REFERENCES_IN_SCOPE: Final = f"""
+WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
+), runs AS (SELECT x.id, x.host, x.project_id FROM {_referenced_sql("job_histories", "run_id")}
+), scheduled AS (SELECT x.id, x.run -> 'scope' AS scope FROM {_referenced_sql("schedules", "schedule_id")}
+), places (ref, network_id, value, is_tree, addresses) AS (
+  SELECT r.id, x.network_id, x.value, false, x.addresses FROM {_referenced_sql("assets", "asset_id")}
+  UNION ALL
+  SELECT r.id, a.network_id, a.value, false, a.addresses
+  FROM {_referenced_sql("asset_services", "service_id")}, {lookup_sql("assets", "id = x.asset_id")} a
+  UNION ALL
+  SELECT r.id, x.network_id, x.spec ->> 'host', x.asset_id IS NULL, NULL
+  FROM {_referenced_sql("jobs", "job_id")}
+  UNION ALL
+  SELECT r.id, x.network_id, x.value, true, NULL FROM {_referenced_sql("targets", "target_id")}
+  UNION ALL
+  SELECT h.id, t.network_id, coalesce(h.host, t.value), h.host IS NULL, NULL
+  FROM runs h, {lookup_sql("run_targets", "run_id = h.id")} r, {lookup_sql("targets", "id = r.target_id")} t
+  UNION ALL
+  SELECT s.id, t.network_id, t.value, true, NULL FROM scheduled s JOIN targets t ON t.workspace_id = $1
+  WHERE t.deleted_at IS NULL AND (s.scope -> 'targets' ? t.id::text OR s.scope -> 'tags' ?| t.tags)
+  UNION ALL
+  SELECT s.id, NULL, ltrim(entry, '*.'), entry ~ '[*/]', NULL
+  FROM scheduled s, jsonb_array_elements_text(s.scope -> 'hosts') entry
+), hosts AS MATERIALIZED (
+  SELECT $1::uuid AS workspace_id, p.ref, p.network_id, p.value, p.is_tree, at.path,
+    at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses
+  FROM places p
+  CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path OFFSET 0) at
+  LEFT JOIN {lookup_sql("assets", "workspace_id = $1 AND path = at.path")} a ON true
+), {match_rules_sql("hosts a", "cardinality($3::uuid[]) > 0")}
+SELECT ref FROM hosts h
+WHERE runlane_in_scope($2, $1, network_id, value) OR id IN (SELECT asset_id FROM matched) OR is_tree AND (
+  EXISTS (SELECT FROM {contained_sql("h", "targets")} t
+          WHERE $2 -> 'targets' ? t.id::text OR $2 -> 'tags' ?| t.tags)
+  OR EXISTS (SELECT FROM jsonb_array_elements_text($2 -> 'hosts') entry
+             WHERE runlane_path(h.network_id, ltrim(entry, '*.')) ^@ h.path)
+  OR cardinality($3) > 0 AND EXISTS (
+    SELECT FROM {contained_sql("h")} a,
+      {lookup_sql("project_assets", "project_id = ANY($3) AND asset_id = a.id")} m))
+UNION SELECT id FROM runs WHERE project_id = ANY($3)
+UNION SELECT id FROM scheduled WHERE scope -> 'projects' ?| $3::text[]
+UNION SELECT r.id FROM {_referenced_sql("targets", "target_id")} WHERE $2 -> 'tags' ?| x.tags
+"""
+
+
+async def resolve_filter(
+    conn: Connection,
+    workspace_id: UUID,
+    event_filter: EventFilter,
+    available: Collection[str] = LEAVES,
+    receiver: str = "This request",
+) -> EventFilter:
+    """Validate a filter for a `receiver` of the `available` event types, and resolve its scope.
+
+    Raises:
+        Invalid: `filter.no_match` if the filter, or an entry of its `types`, can never match.
+        Invalid, NotFound: As for `resolve_scope`.
+    """
+    check_filter(event_filter, available, receiver)
+    return event_filter.model_copy(
+        update={"scope": await resolve_scope(conn, workspace_id, event_filter.scope)}
+    )
+
+
+async def select_events(
+    conn: Connection, workspace_id: UUID, event_filter: EventFilter, events: Iterable[EventFacts]
+) -> list[EventFacts]:
+    """Return the events of a workspace that match a resolved filter, in order."""
+    own = [event for event in events if event.workspace_id == workspace_id]
+    await locate_events(conn, workspace_id, [event_filter], own)
+    return [event for event in own if matches(event_filter, event)]
+
+
+async def locate_events(
+    conn: Connection,
+    workspace_id: UUID,
+    filters: Sequence[EventFilter],
+    events: Sequence[EventFacts],
+    *,
+    has_names: bool = False,
+) -> None:
+    """Add to the `scopes` of a workspace's events, so that `matches` can compare them with these filters.
+
+    With `has_names`, the scopes are not resolved yet. Names that this workspace lacks then match nothing.
+    """
+    candidates: dict[Scope, set[EventFacts]] = defaultdict(set)
+    for each in filters:
+        if each.scope:
+            own = (event for event in events if event.workspace_id == workspace_id)
+            candidates[each.scope].update(event for event in own if matches(each, event, ignore_scope=True))
+    for scope, found in candidates.items():
+        references = {event.reference for event in found if event.reference}
+        if not references:
+            continue
+        if not (resolved := await _resolve_known(conn, workspace_id, scope) if has_names else scope):
+            continue
+        rows = await conn.fetch(
+            _REFERENCES_IN_SCOPE,
+            workspace_id,
+            resolved.as_json(),
+            resolved.projects,
+            *zip(*references, strict=True),
+        )
+        inside = {*(str(row[0]) for row in rows), *resolved.targets, *resolved.projects}
+        for event in found:
+            if event.reference and event.reference[1] in inside:
+                event.scopes.append(scope)
+
+
+async def search_events(
+    conn: Connection,
+    workspace_id: UUID | None,
+    event_filter: EventFilter,
+    search: EventSearch,
+    page: PageRequest,
+) -> EventListing:
+    """Validate a filter, and list the matching events of one workspace, or of all (None), newest first.
+
+    If few events match, a page can be short or empty although it has a `next` cursor.
+
+    Raises:
+        Invalid, NotFound: As for `resolve_filter` and `list_events`.
+        Invalid: `filter.workspace` if there is a scope but no workspace.
+    """
+    if workspace_id:
+        event_filter = await resolve_filter(conn, workspace_id, event_filter)
+    elif event_filter.scope:
+        raise Invalid("A scope belongs to one workspace. Set `workspace` too.", code="filter.workspace")
+    else:
+        check_filter(event_filter)
+    search = replace(search, types=list_types(event_filter) if event_filter else None)
+    items, request = [], page
+    for _ in range(MAX_SEARCH_CHUNKS):
+        listing = await list_events(conn, workspace_id, search, request)
+        rows = {
+            EventFacts(
+                row.workspace_id, row.type, get_severity(row.type, row.data), row.subject, row.data
+            ): row
+            for row in listing.items
+        }
+        if workspace_id:
+            await locate_events(conn, workspace_id, [event_filter], list(rows))
+        items += [row for facts, row in rows.items() if matches(event_filter, facts)]
+        if len(items) >= page.limit or listing.next is None:
+            break
+        request = replace(page, after=listing.next, limit=SEARCH_CHUNK_SIZE)
+    cursor = str(items[page.limit - 1].sequence) if len(items) > page.limit else listing.next
+    return replace(listing, items=items[: page.limit], next=cursor)
+
+
+async def _resolve_known(conn: Connection, workspace_id: UUID, scope: Scope) -> Scope:
+    known: dict[str, list[str]] = defaultdict(list)
+    for kind, entries in scope.as_json().items():
+        for entry in entries:
+            with suppress(Refused):
+                known[kind] += getattr(
+                    await resolve_scope(conn, workspace_id, Scope(**{kind: [entry]})), kind
+                )
+    return Scope(**known)
