@@ -46,7 +46,8 @@ from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.scanning.tools import TOOLS, Category
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome
 
 RECORDS: Final = 50_000

@@ -133,7 +133,7 @@ class _Bench:
                 "RUNLANE_STATE_DIR": str(settings.state_dir / name),
                 "RUNLANE_WORKER_NAME": name,
                 "RUNLANE_WORKER_ENROLLMENT_KEY": key.plaintext,
-                "RUNLANE_WORKER_TOOLSETS": settings.worker_toolsets.partition(",")[0],  # Only the probes.
+                "RUNLANE_WORKER_TOOLSETS": settings.worker_toolsets.partition(",")[0] or "probe=8",
             }
             spec = ProcessSpec(name, python_argv("runlane.cli", "worker", "scan"), env)
             await self._platform.stack.start_process(spec)

@@ -57,7 +57,6 @@ from runlane.core.setting_types import (
 from runlane.db.urls import parse_url
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
-from runlane.scanning.tools import DEFAULT_SLOTS
 from runlane.work.kinds import (
     EXTRACTION_SLOTS,
     ITEM_TIMEOUT,
@@ -282,9 +281,10 @@ class Settings(BaseSettings):
         description="Scan workers that may share a state directory. The second is named NAME-2, and so on.",
     )
     worker_toolsets: ToolsetList = Field(
-        ",".join(f"{toolset}={slots}" for toolset, slots in DEFAULT_SLOTS.items()),
-        description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
-        "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
+        "",
+        description="Toolsets of this scan worker and their concurrent batches, such as probe=8,nmap=2. "
+        "Defaults to all, with the slots in the list of built-in tools. A toolset is skipped if its programs "
+        "are not on PATH; `container` is skipped if no image is allowed.",
     )
     recog_dir: str = Field(
         "",

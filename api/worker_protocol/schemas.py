@@ -4,6 +4,7 @@ A worker may be older than the API, but never newer. Unknown fields are therefor
 a default, because older workers do not send it.
 """
 
+from enum import StrEnum
 from typing import Annotated, Literal, Self
 from uuid import UUID
 
@@ -14,8 +15,9 @@ from runlane.core.json_values import clean_text, sanitize_json
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
 from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE
+from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.protocol import MAX_BULK_REQUESTS
-from runlane.scanning.tools import Category, Toolset
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason, Outcome, sum_rejections
 
 MAX_TAIL_LINE = 2_000
@@ -43,9 +45,12 @@ class JoinPreamble(BaseModel):
     incarnation: UUID
 
 
+Toolset = StrEnum("Toolset", {name: name for name in TOOLSETS})  # type: ignore[misc] # from the catalog
+
+
 class JoinBody(_Body):
     name: ShortText
-    toolsets: list[Toolset] = Field(min_length=1, max_length=20)
+    toolsets: list[Toolset] = Field(min_length=1, max_length=len(TOOLSETS))
     slots: dict[Toolset, Slots]
     version: ShortText
     protocol: int

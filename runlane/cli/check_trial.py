@@ -10,9 +10,9 @@ from runlane.cli.check_files import read_checks
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import escape_controls, escape_lines
 from runlane.cli.scan_request import ALL_NETWORKS
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes.job import BadInput, ProbeJob, ProbeOptions, ProbeTarget
 from runlane.scanning.probes.programs import PROBES
-from runlane.scanning.tools import TOOLS
 from runlane.scanning.tools.checks import Check, builtin_checks
 from runlane.scanning.tools.intrusive import only_reads
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
@@ -40,13 +40,15 @@ def run_trial(name: str, service: str, *, default_logins: bool, intrusive: bool)
         if ":" not in service and check.ports:
             service = f"{url.host}:{check.ports[0]}{url.path if check.http else ''}"
             return run_trial(name, service, default_logins=default_logins, intrusive=intrusive)
-        if check.tool != "dnscheck":  # Unlike the probes' DNS client, this also reads /etc/hosts.
+        if not TOOLS[check.tool].names_only:  # Unlike the probes' DNS client, this also reads /etc/hosts.
             target.address = str(min(socket.getaddrinfo(url.host, url.port))[4][0])
         values["start_urls"] = [str(url)]
         job = ProbeJob(
             check.id, target, ProbeOptions(TOOLS[check.tool].timeout_s, ALL_NETWORKS, values=values)
         )
-        result = asyncio.run(asyncio.wait_for(PROBES[check.tool](job, collect), job.options.timeout_s))
+        result = asyncio.run(
+            asyncio.wait_for(PROBES[check.tool].run_job(job, collect), job.options.timeout_s)
+        )
     except (MalformedUrl, BadInput, socket.gaierror) as error:
         raise CommandError(f"Cannot check {service!r}: {error}", ExitCode.USAGE) from error
     for each in findings:

@@ -9,6 +9,7 @@ from runlane.bridge.events.docs import render_events
 from runlane.bridge.events.schemas import asyncapi_document, event_schemas
 from runlane.cli.command_docs import render_commands
 from runlane.cli.state_docs import render_states
+from runlane.scanning.catalog import render_tools
 from runlane.scanning.tools.checks.docs import render_checks
 from runlane.scanning.tools.connectors.manifest import manifest_schema
 from runlane.settings import Settings, example_environment, render_settings
@@ -22,6 +23,7 @@ def generated_documents() -> Mapping[Path, str]:
         Path("docs/generated/connector.schema.json"): manifest_schema(),
         Path("docs/generated/cli.md"): render_commands(),
         Path("docs/generated/settings.md"): render_settings(),
+        Path("docs/generated/tools.md"): render_tools(),
         Path("docs/generated/checks.md"): render_checks(),
         Path("docs/generated/events.md"): render_events(),
         Path("docs/generated/events.schema.json"): event_schemas(),

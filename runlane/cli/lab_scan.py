@@ -11,7 +11,7 @@ from runlane.local.lab.manifest import (
     url_key,
     web_key,
 )
-from runlane.registry.definitions.model import BUILTIN
+from runlane.registry.definitions.builtin import BUILTIN
 
 DEFINITION = "builtin_only"
 

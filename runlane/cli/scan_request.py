@@ -21,7 +21,7 @@ from runlane.cli.reports import infer_format, require_writable
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
-from runlane.registry.definitions.model import BUILTIN
+from runlane.registry.definitions.builtin import BUILTIN
 from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.exclusions import infer_exclusion
 from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports

@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
+from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.products import VAGUE_VERSION, are_different_products
 
 Attributes: TypeAlias = dict[str, Any]
@@ -17,7 +18,6 @@ Attributes: TypeAlias = dict[str, Any]
 The keys are the field names of the entry's row class in `queries`, or tool IDs.
 """
 
-_PREFERRED_TOOLS: Final = ("portprobe", "webprobe")
 _VERSION_NUMBERS: Final = re.compile(r"\d+(?:[.p]\d+)*")
 
 
@@ -49,7 +49,7 @@ def describe_changes(before: Attributes, after: Attributes) -> str:
 def _split_by_tool(attributes: Attributes) -> dict[str, Attributes]:
     """Return the attributes by tool, in order of preference. Those that all tools share have an empty key."""
     tools = [name for name, value in attributes.items() if isinstance(value, dict)]
-    tools.sort(key=lambda tool: (tool not in _PREFERRED_TOOLS, tool))
+    tools.sort(key=lambda tool: (tool not in PROBE_NAMES, tool))
     shared = {name: value for name, value in attributes.items() if name not in tools}
     return {"": shared, **{tool: attributes[tool] for tool in tools}}
 

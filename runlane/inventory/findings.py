@@ -35,7 +35,7 @@ from runlane.inventory.upserts import (
     entry_presence_sql,
     to_json,
 )
-from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.records import FindingRecord, RecordSeverity, digest
 
 MAX_MATCHES: Final = 100
@@ -71,7 +71,7 @@ SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n
 FROM (SELECT DISTINCT m FROM jsonb_array_elements({matches}) AS m ORDER BY m LIMIT {MAX_MATCHES}) AS kept"""
 
 
-_PROBES: Final = array_literal(name for name, tool in TOOLS.items() if tool.toolset is Toolset.PROBE)
+_PROBES: Final = array_literal(PROBE_NAMES)
 
 # Of several tools that report a finding, a built-in check supplies the details and decides when it resolves.
 # It is part of every default scan, whereas a program may be missing from the next one.

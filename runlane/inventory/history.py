@@ -23,6 +23,8 @@ from runlane.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.inventory.observations import MergeJob, columns
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.triage import IS_OPEN
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
 
@@ -159,7 +161,8 @@ async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob
 async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, MergeJob]]) -> None:
     """Record that a run found that the services with these IDs no longer speak HTTP."""
     attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": {}}
-    entries = ((service_id, job, {"webprobe": attributes}) for service_id, job in services)
+    by_tool = {name: attributes for name, tool in TOOLS.items() if tool.category is Category.HTTP_PROBE}
+    entries = ((service_id, job, by_tool) for service_id, job in services)
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
@@ -214,7 +217,7 @@ JOIN targets t ON t.id = r.target_id
 JOIN {contained_sql("t")} a ON a.value = coalesce(h.host, a.value)
 JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
 WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
-  AND NOT v.check_id ^@ 'nmap:'  -- imported script output, which no scan rechecks
+  AND (v.check_id ^@ (v.tool_id || ':')) IS NOT TRUE  -- a tool's imported raw output, which no scan rechecks
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
        ORDER BY o.observed_at DESC LIMIT 1)

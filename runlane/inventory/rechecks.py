@@ -31,7 +31,7 @@ from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.subjects import PinnedAsset
 from runlane.inventory.triage import IS_UNSETTLED, FindingStatus
 from runlane.inventory.upserts import to_json
-from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.outcomes import DENIED
 
 _MAX_REASON_LENGTH: Final = 1_000
@@ -207,7 +207,7 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     if finding.check_id in coverage.verified or f"{finding.check_id} {finding.url}" in coverage.verified:
         return None
     # A program that was blocked is as silent as one that found nothing, whatever the probes saw.
-    if not coverage.witness and (job.tool_id not in TOOLS or TOOLS[job.tool_id].toolset is not Toolset.PROBE):
+    if not coverage.witness and job.tool_id not in PROBE_NAMES:
         return f"{job.tool_id} does not show whether it was blocked. Verify the fix, and resolve it by hand"
     if not finding.witness:
         return "the run that found it could not identify it" if coverage.witness else None

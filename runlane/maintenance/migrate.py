@@ -24,7 +24,8 @@ from runlane.db import query
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables.definitions import tools
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.probes import noop
 
 if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
     from alembic.config import Config
@@ -83,7 +84,7 @@ async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
             "category": tool.category,
             "fans_out": tool.fans_out,
             "toolset": tool.toolset,
-            "shape": tool.process_mode,
+            "shape": tool.runner.process_mode,
             "version": tool.version,
             "timeout_s": tool.timeout_s,
             "parallelism": tool.parallelism,
@@ -100,7 +101,7 @@ async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
     )
     async with pool.acquire() as conn, conn.transaction():
         await query.execute(conn, upsert)
-        await query.execute(conn, tools.update().filter_by(id="noop").values(enabled=enable_noop))
+        await query.execute(conn, tools.update().filter_by(id=noop.TOOL.name).values(enabled=enable_noop))
 
 
 @cache

@@ -12,6 +12,7 @@ from runlane.db.connection import Connection
 from runlane.inventory.queries import ServiceRow
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 
 _IS_CHECK_JOB: Final = f"""j.workspace_id = $1 AND j.status = '{JobStatus.COMPLETED}'
@@ -59,8 +60,8 @@ async def summarize_checks(
     for tool_id, checks, subjects in rows:
         for check in checks:
             lists[check].append(subjects)
-        # Neither the proxy test, which every HTTP port gets, nor a silent nmap script vouches for a service.
-        if tool_id != "nmapcheck" and set(checks) - {"http-open-proxy"}:
+        # The proxy test, which every HTTP port gets, does not vouch for a service.
+        if (tool_id not in TOOLS or TOOLS[tool_id].confirms_passes) and set(checks) - {"http-open-proxy"}:
             checked.update(subjects)
     total = sum(len(set().union(*subjects)) for subjects in lists.values())
     unchecked = [

@@ -17,8 +17,9 @@ from api.definitions import routes as rest
 from api.definitions.schemas import NewDefinition, SavedDefinition
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, RequestModel
-from runlane.registry.definitions.model import BUILTIN, MAX_SOURCE_BYTES
-from runlane.scanning.tools import TOOLS
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import MAX_SOURCE_BYTES
+from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Scope
 
 _HELP: Final = (

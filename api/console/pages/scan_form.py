@@ -19,10 +19,10 @@ from api.schemas import Name, NetworkRef, Printable, RequestModel
 from api.workers.routes import list_workers
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
-from runlane.registry.definitions.model import BUILTIN
+from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import find_definition
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import PROGRAMS
+from runlane.scanning.catalog import PROGRAMS, TOOLS
+from runlane.scanning.tools import Category
 from runlane.workspaces.api_keys import Scope
 
 SCAN_TYPES: Final = {
@@ -123,9 +123,9 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
     definition = (
         await find_definition(context.access.conn, context.access.workspace_id, body.definition)
     ).definition
-    if any(step.tool_id == "screenshot" for step in definition.steps):
+    if any(step.tool.category is Category.SCREENSHOT for step in definition.steps):
         return body.definition
-    needs = [step.step_id for step in definition.steps if step.tool_id in ("webprobe", "httpx")]
+    needs = [step.step_id for step in definition.steps if step.tool.category is Category.HTTP_PROBE]
     steps = cast("dict[str, object]", definition.as_json()["jobs"])
     return {
         "name": definition.name,

@@ -117,7 +117,7 @@ def _find(definition: str) -> Json:
 
 def _builtin() -> dict[str, Json]:
     """Return the built-in scan definitions by name, in the JSON format that the API uses for saved ones."""
-    from runlane.registry.definitions.model import BUILTIN
+    from runlane.registry.definitions.builtin import BUILTIN
 
     common: Json = {"id": None, "version": None, "created_at": None, "builtin": True}
     return {name: {**common, "name": name, "body": each.as_json()} for name, each in BUILTIN.items()}

@@ -10,8 +10,7 @@ from runlane.local.doctor.results import CheckLevel, CheckResult
 from runlane.local.embedded.errors import ServerNotFound, StackError
 from runlane.local.embedded.selection import predict_binary
 from runlane.local.embedded.urls import EXTERNAL_VARIABLES
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import PROGRAMS, required_programs
+from runlane.scanning.catalog import PROGRAMS, TOOLS, required_programs
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.tool_detection import detect_tools
 from runlane.settings import Settings, alias_conflicts, unknown_variables
@@ -28,7 +27,7 @@ def check_installation(settings: Settings) -> list[CheckResult]:
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
     """Check which toolsets can run on this host. A missing one is not a failure."""
-    slots = {str(TOOLS[name].toolset): 1 for name in PROGRAMS}
+    slots = {TOOLS[name].toolset: 1 for name in PROGRAMS}
     with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
         async with Launcher() as launcher:
             tools = await detect_tools(slots, launcher, Path(work_dir))

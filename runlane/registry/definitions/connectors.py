@@ -21,6 +21,8 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import connectors, job_histories, run_steps, tools
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Tool
 from runlane.scanning.tools.connectors import Connector, Manifest, read_manifest
 
 QUOTA: Final = Quota("connector", connectors, 200)
@@ -84,6 +86,8 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
             type would change; `connector.too_many`.
     """
     manifest, workspace_id, slug = request.manifest, request.workspace_id, request.manifest.slug
+    if slug in TOOLS:
+        raise Conflict(f"A built-in tool is named '{slug}'. Choose another slug.", code="connector.taken")
     await QUOTA.lock(conn, workspace_id)
     existing = await _lock_connector(conn, workspace_id, slug)
     if existing is None:
@@ -164,6 +168,11 @@ async def get_manifest(conn: Connection, tool_id: str) -> Mapping[str, object] |
     return manifest
 
 
+async def get_tool(conn: Connection, tool_id: str) -> Tool:
+    """Return the declaration of a built-in tool or a connector."""
+    return TOOLS.get(tool_id) or read_manifest(await get_manifest(conn, tool_id)).tool()
+
+
 def _is_visible(workspace_id: UUID | None) -> query.Condition:
     return or_(connectors.c.workspace_id == workspace_id, connectors.c.workspace_id.is_(None))
 
@@ -186,7 +195,12 @@ async def _upsert_tool(conn: Connection, request: NewConnector) -> None:
     statement = (
         insert(tools)
         .values(id=request.tool_id, workspace_id=request.workspace_id, **settings)
-        .values(category=tool.category, fans_out=tool.fans_out, toolset=tool.toolset, shape=tool.process_mode)
+        .values(
+            category=tool.category,
+            fans_out=tool.fans_out,
+            toolset=tool.toolset,
+            shape=tool.runner.process_mode,
+        )
         .on_conflict_do_update(index_elements=["id"], set_=settings, where=is_same_tool)
     )
     if not await query.execute(conn, statement):

@@ -31,8 +31,8 @@ from runlane.core.errors import Invalid
 from runlane.core.redaction.scrub import is_credential_name
 from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import config_errors, option_schema
+from runlane.scanning.catalog import TOOLS, config_errors
+from runlane.scanning.tools import Tool
 from runlane.scanning.tools.adapters.options import COMMON, schema_errors
 from runlane.scanning.tools.connectors import Connector
 from runlane.scanning.tools.records import RecordSeverity
@@ -175,6 +175,10 @@ class StepDefinition:
     """Whether the run continues without the step if its tool is missing or fails."""
 
     @property
+    def tool(self) -> Tool:
+        return self.connector.manifest.tool() if self.connector else TOOLS[self.tool_id]
+
+    @property
     def tool_name(self) -> str:
         """The name of the step's tool: a built-in tool's name or a connector's slug."""
         return self.tool_id if self.connector is None else self.connector.manifest.slug
@@ -186,8 +190,7 @@ class StepDefinition:
     @property
     def option_names(self) -> frozenset[str]:
         """The options that the step's tool accepts."""
-        schema = self.connector.manifest.option_schema() if self.connector else option_schema(self.tool_id)
-        return frozenset({*COMMON, *schema})
+        return frozenset({*COMMON, *self.tool.runner.schema})
 
 
 @dataclass(frozen=True, slots=True)
@@ -440,49 +443,3 @@ def load_definition(source: bytes | str | Mapping[str, object]) -> Mapping[str, 
         return load_document(source, "a definition", MAX_SOURCE_BYTES)
     except DocumentError as error:
         raise Invalid(f"The definition is not valid: {error}", code="definition.invalid") from error
-
-
-def _builtin_step(name: str, tool: str, *needs: str) -> dict[str, object]:
-    # Failed jobs must not keep the other hosts from being scanned, unless practically all of them fail.
-    return {"name": name, "run": tool, "needs": list(needs), "tolerance": "99%"}
-
-
-def _optional_step(name: str, tool: str, *needs: str) -> dict[str, object]:
-    return {"name": name, "run": tool, "needs": list(needs), "optional": True}
-
-
-def _probe_steps(names_step: str) -> dict[str, object]:
-    return {
-        "ports": _builtin_step("Open ports", "portprobe", names_step),
-        "http": _builtin_step("Web services", "webprobe", "ports"),
-        "urls": _builtin_step("URLs", "webcrawl", "http"),
-        "findings": _builtin_step("Web checks", "webcheck", "http"),
-        "dns_checks": _builtin_step("DNS checks", "dnscheck", names_step),
-        "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
-        "udp_checks": _builtin_step("UDP checks", "udpcheck", names_step),
-    }
-
-
-_SUBDOMAINS: Final = {"subdomains": _builtin_step("Subdomains", "dnsprobe")}
-_SUBFINDER: Final = {"subfinder": _optional_step("subfinder", "subfinder", "subdomains")}
-_PROGRAM_STEPS: Final = {
-    "nmap": _optional_step("nmap versions", "nmapprobe", "ports"),
-    "nmap_scripts": _optional_step("nmap scripts", "nmapcheck", "ports"),
-    "httpx": _optional_step("httpx", "httpx", "http"),
-    "katana": _optional_step("katana", "katana", "http"),
-    "nuclei": _optional_step("nuclei", "nuclei", "nmap", "httpx"),  # Their products select its templates.
-}
-
-BUILTIN: Final[Mapping[str, Definition]] = {
-    name: parse_definition({"name": name, "jobs": steps})
-    for name, steps in (
-        ("domain_discovery", {**_SUBDOMAINS, **_probe_steps("subdomains"), **_PROGRAM_STEPS}),
-        ("builtin_only", {**_SUBDOMAINS, **_probe_steps("subdomains")}),
-        # subfinder sends the domain to third parties, so it is not part of the default.
-        (
-            "third_party_discovery",
-            {**_SUBDOMAINS, **_SUBFINDER, **_probe_steps("subfinder"), **_PROGRAM_STEPS},
-        ),
-    )
-}
-"""The built-in definitions, by name."""

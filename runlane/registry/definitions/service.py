@@ -20,13 +20,8 @@ from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import definition_versions, pending_triggers, schedules, workflow_definitions
 from runlane.registry.definitions import connectors
-from runlane.registry.definitions.model import (
-    BUILTIN,
-    Definition,
-    connector_slugs,
-    load_definition,
-    parse_definition,
-)
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import Definition, connector_slugs, load_definition, parse_definition
 from runlane.registry.definitions.permission import check_permission
 from runlane.workspaces.api_keys import Scope
 

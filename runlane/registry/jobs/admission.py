@@ -2,7 +2,7 @@
 """Admission: creating one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job per IP address of an asset, because each address may be excluded from scanning or
-need different workers; `port_jobs` then combines and splits those of the probe. An excluded host still gets a
+need different workers; `port_jobs` then combines and splits them. An excluded host still gets a
 job, marked as skipped, so that operators can see it.
 
 A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks,
@@ -17,7 +17,7 @@ chunks, to keep transactions short.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
@@ -25,18 +25,19 @@ from runlane.bridge.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, Tem
 from runlane.bridge.events.payloads.scanning import JobCreated
 from runlane.core import names
 from runlane.core.addresses import is_internal_only, parse_address
-from runlane.db import locks
+from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.inventory import trigger_queue
 from runlane.inventory.assets import ensure_primary_assets
 from runlane.inventory.trigger_queue import DiscoverySource
+from runlane.registry.definitions.connectors import get_tool
 from runlane.registry.jobs import port_jobs
-from runlane.registry.jobs.nmap_subjects import add_scanned_addresses, select_nmap_subjects
+from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
-from runlane.scanning.tools import TOOLS, Category, FanOut
+from runlane.scanning.tools import Category, FanOut, Tool
 from runlane.scanning.tools.harmless import may_send_to
 from runlane.scanning.tools.portlists import PRINTER_PORTS
 from runlane.scanning.tools.products import NON_WEB_SERVICES
@@ -69,20 +70,22 @@ WITH selected AS MATERIALIZED ({selection}), chosen AS MATERIALIZED (
   SELECT s.target_id, coalesce(sum(t.size) OVER (ORDER BY s.target_id), 0) AS assets FROM selected s
   LEFT JOIN LATERAL (
     SELECT {CIDR_SIZE} AS size FROM targets, run_targets
-    WHERE id = s.target_id AND kind = 'cidr' AND (run_id, target_id) = ($1, s.target_id) AND is_new OFFSET 0
+    WHERE id = s.target_id AND kind = 'cidr'
+      AND (run_id, target_id) = ($run_id, s.target_id) AND is_new OFFSET 0
   ) t ON true
 )
 UPDATE run_targets r SET is_new = false
 FROM chosen
-WHERE r.run_id = $1 AND r.target_id = chosen.target_id AND r.is_new AND chosen.assets <= $3
+WHERE r.run_id = $run_id AND r.target_id = chosen.target_id AND r.is_new AND chosen.assets <= $max_assets
 RETURNING r.target_id, r.workspace_id
 """
 
 
 _PREPARE_CHUNK: Final = _mark_prepared_sql(
-    "SELECT target_id FROM run_targets WHERE run_id = $1 AND is_new ORDER BY target_id LIMIT $2 FOR UPDATE"
+    "SELECT target_id FROM run_targets WHERE run_id = $run_id AND is_new "
+    "ORDER BY target_id LIMIT $chunk_size FOR UPDATE"
 )
-_PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_id")
+_PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($target_ids::uuid[]) AS target_id")
 _HAS_UNPREPARED: Final = "SELECT bool_or(is_new) FROM run_targets WHERE run_id = $1 AND target_id = ANY($2)"
 
 
@@ -91,11 +94,11 @@ async def prepare_targets(conn: Connection, run_id: UUID) -> int:
 
     Emits an event for each new asset. Returns the number of targets in the chunk.
     """
-    return await _prepare(conn, run_id, _PREPARE_CHUNK, CHUNK_SIZE)
+    return await _prepare(conn, run_id, _PREPARE_CHUNK, chunk_size=CHUNK_SIZE)
 
 
-async def _prepare(conn: Connection, run_id: UUID, statement: str, selection: object) -> int:
-    rows = await conn.fetch(statement, run_id, selection, CHUNK_ASSETS)
+async def _prepare(conn: Connection, run_id: UUID, statement: str, **selection: object) -> int:
+    rows = await query.fetch_records(conn, statement, run_id=run_id, max_assets=CHUNK_ASSETS, **selection)
     if rows:
         targets = sorted(row["target_id"] for row in rows)
         workspace_id = rows[0]["workspace_id"]
@@ -124,13 +127,10 @@ WHERE run_id = $1 AND step_id = $2 AND {step_allows_sql(StepVerb.OPEN)}
 HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"
 """SQL for whether options refer to secrets. Such jobs never run on workers that workspaces share."""
 
-_HAS_TEMPLATES: Final = "s.config ? 'templates'"
-"""SQL for whether options contain nuclei templates, which could reach into a shared worker's network."""
-
 _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
        t.fans_out, t.toolset, t.category,
-       t.workspace_id IS NOT NULL OR {HAS_SECRETS} OR {_HAS_TEMPLATES} AS workspace_only,
+       t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config, h.host
@@ -152,17 +152,17 @@ SELECT ARRAY(
   WHERE r.run_id = $1 AND a.value = coalesce($2, a.value) LIMIT $3 + 1)
 """
 
-# `$5` is the workspace or an array of asset IDs. OFFSET 0 keeps the order, so that LIMIT ends the lookups.
+# OFFSET 0 keeps the order, so that LIMIT ends the lookups.
 _WALKED: Final = {
-    table: f"(SELECT * FROM {table} WHERE workspace_id = $5 AND id > $3 ORDER BY id OFFSET 0)"
+    table: f"(SELECT * FROM {table} WHERE workspace_id = $workspace_id AND id > $after ORDER BY id OFFSET 0)"
     for table in ("assets", "asset_services")
 }
 _LISTED: Final = {
-    "assets": "(SELECT * FROM assets WHERE id = ANY ($5::uuid[]) AND id > $3 ORDER BY id OFFSET 0)",
+    "assets": "(SELECT * FROM assets WHERE id = ANY ($asset_ids) AND id > $after ORDER BY id OFFSET 0)",
     "asset_services": """(
   SELECT s.* FROM assets a, LATERAL (
     SELECT * FROM asset_services WHERE workspace_id = a.workspace_id AND asset_id = a.id OFFSET 0) s
-  WHERE a.id = ANY ($5::uuid[]) AND s.id > $3 ORDER BY s.id OFFSET 0)""",
+  WHERE a.id = ANY ($asset_ids) AND s.id > $after ORDER BY s.id OFFSET 0)""",
 }
 
 # An asset is scanned once, for the most specific of the run's targets that contain it.
@@ -171,14 +171,15 @@ _TARGET_OF_ASSET = f"""JOIN LATERAL (
   SELECT t.id, t.network_id, h.is_exact, h.port,
     t.kind = 'cidr' OR a.value = coalesce(h.host, t.value) AS is_named
   FROM job_histories h, {containing_sql("a")} t
-  WHERE h.id = $1 AND EXISTS (SELECT FROM run_targets WHERE run_id = $1 AND target_id = t.id OFFSET 0)
+  WHERE h.id = $run_id
+    AND EXISTS (SELECT FROM run_targets WHERE run_id = $run_id AND target_id = t.id OFFSET 0)
   ORDER BY t.path DESC LIMIT 1
 ) t ON a.enabled AND (t.is_named OR a.gone_at IS NULL AND NOT t.is_exact)"""
 
 _OPEN_SERVICES = f"""FROM {{asset_services}} s
 CROSS JOIN LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
 {_TARGET_OF_ASSET}
-WHERE s.closed_at IS NULL AND s.first_seen <= $2 AND s.port = coalesce(t.port, s.port)
+WHERE s.closed_at IS NULL AND s.first_seen <= $scope_as_of AND s.port = coalesce(t.port, s.port)
   AND s.port NOT BETWEEN {PRINTER_PORTS[0]} AND {PRINTER_PORTS[-1]}"""
 
 _SERVICE = """s.id AS subject_id, t.id AS target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
@@ -198,57 +199,58 @@ _SUBJECTS: Final = {
     # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
     FanOut.TARGETS: """
 SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
-       jsonb_build_object('host', coalesce($5, t.value), 'kind', t.kind,
+       jsonb_build_object('host', coalesce($host, t.value), 'kind', t.kind,
                           'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
 FROM run_targets r
 CROSS JOIN LATERAL (
-  SELECT * FROM targets t WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $2 OFFSET 0
+  SELECT * FROM targets t
+  WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $scope_as_of OFFSET 0
 ) t
-WHERE r.run_id = $1 AND r.target_id > $3
+WHERE r.run_id = $run_id AND r.target_id > $after
 ORDER BY r.target_id
-LIMIT $4""",
+LIMIT $chunk_size""",
     FanOut.HOSTS: f"""
 SELECT a.id AS subject_id, t.id AS target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec,
        a.addresses,
        -- An alias that this run has not seen may since have moved.
-       CASE WHEN a.last_seen >= (SELECT created_at FROM job_histories WHERE id = $1)
+       CASE WHEN a.last_seen >= (SELECT created_at FROM job_histories WHERE id = $run_id)
             THEN lower(rtrim(a.records -> 'CNAME' ->> 0, '.')) END AS cname
 FROM {{assets}} a
 {_TARGET_OF_ASSET}
-WHERE a.created_at <= $2 OR t.is_named
+WHERE a.created_at <= $scope_as_of OR t.is_named
 ORDER BY a.id
-LIMIT $4""",
+LIMIT $chunk_size""",
     FanOut.SERVICES: f"""
 SELECT {_SERVICE} AS spec,
        (SELECT o.attributes ->> 'service' FROM run_observations o
-        WHERE o.run_id = $1 AND o.entry_id = s.id) AS confirmed_service
+        WHERE o.run_id = $run_id AND o.entry_id = s.id) AS confirmed_service
 {_OPEN_SERVICES} AND s.protocol = 'tcp'
 ORDER BY s.id
-LIMIT $4""",
+LIMIT $chunk_size""",
     FanOut.WEB_SERVICES: f"""
 SELECT {_SERVICE} || jsonb_build_object('url', s.url) AS spec
 {_OPEN_SERVICES} AND s.web_seen_at IS NOT NULL
 ORDER BY s.id
-LIMIT $4""",
+LIMIT $chunk_size""",
 }
 
 _INSERT = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, priority,
                   target_id, asset_id, service_id, network_id, subject_id, spec, workspace_workers_only,
                   ordinal, isolated)
-SELECT $1, $2, $3, $4, $5, $6, $7, u.*
-FROM unnest($8::uuid[], $9::uuid[], $10::uuid[], $11::uuid[], $12::uuid[], $13::jsonb[], $14::boolean[],
-            $15::int[], $16::boolean[]) u
+SELECT $workspace_id, $run_id, $step_id, $tool_id, $toolset, $category, $priority, u.*
+FROM unnest($target_id::uuid[], $asset_id::uuid[], $service_id::uuid[], $network_id::uuid[],
+  $subject_id::uuid[], $spec::jsonb[], $workspace_only::boolean[], $ordinal::int[], $isolated::boolean[]) u
 ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING
 RETURNING id, target_id, asset_id
 """
 
 _ADVANCE = """
 UPDATE run_steps
-SET admit_cursor = coalesce($3, admit_cursor), admitted_at = CASE WHEN $4 THEN clock_timestamp() END,
-  jobs_total = jobs_total + $5
-WHERE run_id = $1 AND step_id = $2
+SET admit_cursor = coalesce($cursor, admit_cursor), jobs_total = jobs_total + $created,
+  admitted_at = CASE WHEN $is_done THEN clock_timestamp() END
+WHERE run_id = $run_id AND step_id = $step_id
 """
 
 
@@ -273,19 +275,22 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     if step["is_unprepared"] and not is_over_targets:
         await prepare_targets(conn, run_id)
         return AdmissionResult(0, is_done=False)
+    tool = await get_tool(conn, step["tool_id"])
     subjects, is_done = await _fetch_subjects(conn, step)
     if step["is_unprepared"]:
         target_ids = [subject["target_id"] for subject in subjects]
-        await _prepare(conn, run_id, _PREPARE_BY_ID, target_ids)
+        await _prepare(conn, run_id, _PREPARE_BY_ID, target_ids=target_ids)
         if await conn.fetchval(_HAS_UNPREPARED, run_id, target_ids):
             return AdmissionResult(0, is_done=False)
-    created = await _insert(conn, step, subjects) if subjects else []
+    created = await _insert(conn, step, tool, subjects) if subjects else []
     # The first claim wakes the relay. Waking it now would delay that claim.
     await outbox.insert(conn, _build_created_events(step, created), notify=False)
     if step["has_exclusions"]:
         await exclusions.skip_excluded(conn, [row["id"] for row in created])
     cursor = subjects[-1]["subject_id"] if subjects else None
-    await conn.execute(_ADVANCE, run_id, step_id, cursor, is_done, len(created))
+    await query.execute(
+        conn, _ADVANCE, run_id=run_id, step_id=step_id, cursor=cursor, is_done=is_done, created=len(created)
+    )
     return AdmissionResult(len(created), is_done)
 
 
@@ -294,32 +299,33 @@ async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record],
 
     Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
     """
-    statement, scope = await _choose_statement(conn, step)
+    sql, params = await _choose_statement(conn, step)
+    params |= {"run_id": step["run_id"], "scope_as_of": step["scope_as_of"], "chunk_size": CHUNK_SIZE}
     subjects: list[Record] = []
     while True:
         after = subjects[-1]["subject_id"] if subjects else step["admit_cursor"] or _START_CURSOR
-        page = await conn.fetch(statement, step["run_id"], step["scope_as_of"], after, CHUNK_SIZE, scope)
+        page = await query.fetch_records(conn, sql, after=after, **params)
         subjects += page
-        if len(page) < CHUNK_SIZE or not _shares_addresses(step):
+        if len(page) < CHUNK_SIZE or not _is_port_scan(step):
             return subjects, len(page) < CHUNK_SIZE
         addresses = {row["spec"]["address"] or row["cname"] or row["subject_id"] for row in subjects}
         if len(addresses) >= CHUNK_SIZE or len(subjects) >= port_jobs.MAX_SHARING_ASSETS:
             return subjects, False
 
 
-async def _choose_statement(conn: Connection, step: Record) -> tuple[str, object]:
-    """Return the query for a step's subjects, and its parameter `$5`."""
+async def _choose_statement(conn: Connection, step: Record) -> tuple[str, dict[str, object]]:
+    """Return the query for a step's subjects, and the parameters that only this query has."""
     statement = _SUBJECTS[step["fans_out"]]
     if step["fans_out"] == FanOut.TARGETS:
-        return statement, step["host"]
+        return statement, {"host": step["host"]}
     ids = await conn.fetchval(_ASSET_IDS, step["run_id"], step["host"], MAX_LISTED_ASSETS)
     if len(ids) > MAX_LISTED_ASSETS:
-        return statement.format_map(_WALKED), step["workspace_id"]
-    return statement.format_map(_LISTED), ids
+        return statement.format_map(_WALKED), {"workspace_id": step["workspace_id"]}
+    return statement.format_map(_LISTED), {"asset_ids": ids}
 
 
-def _shares_addresses(step: Record) -> bool:
-    return step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].shares_addresses
+def _is_port_scan(step: Record) -> bool:
+    return (step["category"], step["fans_out"]) == (Category.PORTS_SCANNER, FanOut.HOSTS)
 
 
 def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
@@ -332,49 +338,36 @@ def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) 
     return bool(allowed and address) and is_internal_only(str(address), allowed)
 
 
-def _split_by_address(subject: Record | dict[str, Any]) -> list[dict[str, Any]]:
-    """Return one copy of an asset's row per IP address, or a single copy if it has no known address."""
-    addresses = sorted(dict.fromkeys(subject["addresses"]), key=lambda address: address.version)
-    return [
-        dict(subject, ordinal=ordinal, spec={**subject["spec"], "address": str(address)})
-        for ordinal, address in enumerate(addresses)
-    ] or [dict(subject)]
-
-
-async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Record]:
-    subjects: Sequence[Record | dict[str, Any]] = rows
-    if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.HOSTS:
-        if step["tool_id"] == "nmapprobe":
-            subjects = await add_scanned_addresses(conn, step, rows)
-        scans = [subject for row in subjects for subject in _split_by_address(row)]
-        if _shares_addresses(step):
-            scans = await port_jobs.share_addresses(conn, step, scans)
-        subjects = port_jobs.split_ports(scans, step["config"]) if step["tool_id"] == "portprobe" else scans
-    elif step["category"] == Category.HTTP_PROBE:
+async def _select_subjects(
+    conn: Connection, step: Record, tool: Tool, subjects: list[Subject]
+) -> list[Subject]:
+    """Return the jobs that a tool gets for these targets, assets or services."""
+    if _is_port_scan(step):
+        subjects = await port_jobs.plan_port_jobs(conn, step, tool, subjects)
+    elif tool.category is Category.HTTP_PROBE:
         # Only this run's identification counts, because a web server may have taken over the port.
-        subjects = [row for row in rows if row.get("confirmed_service") not in NON_WEB_SERVICES]
-    elif step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].names_only:
-        subjects = [row for row in rows if parse_address(row["spec"]["host"]) is None]
-    if step["fans_out"] == FanOut.SERVICES and not step["config"].get("intrusive"):
+        subjects = [each for each in subjects if each.get("confirmed_service") not in NON_WEB_SERVICES]
+    if tool.names_only:
+        subjects = [each for each in subjects if parse_address(each["spec"]["host"]) is None]
+    if tool.fans_out is FanOut.SERVICES and not step["config"].get("intrusive"):
         subjects = [each for each in subjects if may_send_to(each["spec"]["port"], each["spec"]["service"])]
-        if step["tool_id"] == "nuclei":  # It would try dozens of TLS handshakes on an unknown service.
-            subjects = [each for each in subjects if any(map(each["spec"].get, ("service", "tls", "url")))]
-    subjects = await select_nmap_subjects(conn, step, subjects)
+    return [each for each in subjects if tool.accepts(each["spec"], step["config"])]
+
+
+async def _insert(conn: Connection, step: Record, tool: Tool, rows: list[Record]) -> list[Record]:
+    subjects = await _select_subjects(conn, step, tool, [dict(row) for row in rows])
+    shared = ("workspace_id", "run_id", "step_id", "tool_id", "toolset", "category", "priority")
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])
-    return await conn.fetch(
+    is_private = step["workspace_only"] or any(name in step["config"] for name in tool.private_options)
+    return await query.fetch_records(
+        conn,
         _INSERT,
-        step["workspace_id"],
-        step["run_id"],
-        step["step_id"],
-        step["tool_id"],
-        step["toolset"],
-        step["category"],
-        step["priority"],
-        *([subject[column] for subject in subjects] for column in columns),
-        [step["workspace_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
-        [subject.get("ordinal", 0) for subject in subjects],
-        [subject.get("isolated", False) for subject in subjects],
+        **{name: step[name] for name in shared},
+        **{name: [subject[name] for subject in subjects] for name in columns},
+        workspace_only=[is_private or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
+        ordinal=[subject.get("ordinal", 0) for subject in subjects],
+        isolated=[subject.get("isolated", False) for subject in subjects],
     )
 
 

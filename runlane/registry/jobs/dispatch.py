@@ -33,8 +33,8 @@ from runlane.registry.policies.blackouts import defer_step_jobs
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
-from runlane.scanning.tools import TOOLS, Toolset
-from runlane.scanning.tools.workloads import runs_sequentially
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import ProcessMode, Toolset
 
 MAX_DUE_COUNT: Final = 10_000
 """Counting of due jobs stops here, because a larger backlog gets full-size batches anyway."""
@@ -341,7 +341,7 @@ class BatchSelector:
         async with _without_sorting(self._conn):
             self._due = due = await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit)
             size = max_size if due == count_limit else batch_size(due, slots, max_size, min_size)
-            if rates is not None and runs_sequentially(step["tool_id"]):
+            if rates is not None and _runs_sequentially(step["tool_id"]):
                 size = 1
             statement = _SELECT_DUE if rates is None else _SELECT_DUE_WITH_KEYS
             rows = await self._conn.fetch(statement, *self._filter_args, capacity * size) if due else []
@@ -360,7 +360,7 @@ class BatchSelector:
         step, call, jobs = self._step, self._call, self._step["expected_jobs"]
         tool = TOOLS.get(step["tool_id"])  # None for a connector.
         # A program that takes a whole batch shares one rate among its jobs, so more jobs take longer.
-        parallelism = 1 if runs_sequentially(step["tool_id"]) else step["parallelism"]
+        parallelism = 1 if _runs_sequentially(step["tool_id"]) else step["parallelism"]
         useful_size = min_batch_size(jobs, self.worker_slots, parallelism)
         return (
             max(call.min_batch_size, tool.min_batch if tool else 1, useful_size),
@@ -604,3 +604,8 @@ async def _create_dispatches(
     pairs = [(row["id"], i) for i, group in zip(ids, groups, strict=True) for row in group.rows]
     await conn.execute(_ASSIGN_JOBS, [pair[0] for pair in pairs], [pair[1] for pair in pairs])
     return dispatches
+
+
+def _runs_sequentially(tool_id: str) -> bool:
+    """Return whether a tool runs the rate-limited jobs of a batch one by one, so that they would time out."""
+    return tool_id in TOOLS and TOOLS[tool_id].runner.process_mode is ProcessMode.PER_BATCH

@@ -8,10 +8,13 @@ IDs of the others, to which the inventory merge copies the result.
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.registry.policies import coverage, exclusions
+from runlane.scanning.tools import Tool
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.scanning.tools.portlists import format_ports, parse_ports
-from runlane.scanning.tools.workloads import PORTS_PER_JOB
+from runlane.scanning.tools.workloads import PORTS_PER_JOB, scans_port_list
 
 Subject: TypeAlias = dict[str, Any]
 """The columns of a job that is about to be created."""
@@ -41,8 +44,70 @@ FROM (SELECT $1::uuid AS workspace_id, $2::uuid AS run_id, *
 ORDER BY j.position
 """
 
+# The row without an address is for a name that the worker resolves. Unless the scan is intrusive, the tool
+# gets only the ports whose protocol is known, because it would probe the others blindly.
+_OPEN_PORTS: Final = """
+SELECT asset_id, host(address) AS address, array_agg(DISTINCT port ORDER BY port) AS ports FROM ports p
+WHERE workspace_id = $workspace_id AND asset_id = ANY ($asset_ids) AND protocol = 'tcp' AND closed_at IS NULL
+  AND ($is_intrusive OR EXISTS (
+    SELECT FROM asset_services s
+    WHERE (s.workspace_id, s.asset_id, s.port, s.protocol) = ($workspace_id, p.asset_id, p.port, 'tcp')
+      AND s.service IS NOT NULL AND (s.port <> ALL ($listen_only) OR s.banner IS NOT NULL) OFFSET 0))
+GROUP BY asset_id, ROLLUP (p.address)
+"""
 
-async def share_addresses(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
+# Older addresses do not count, because an alias may since have moved.
+_SCANNED_ADDRESSES: Final = """
+SELECT asset_id, array_agg(DISTINCT address) AS addresses FROM ports
+WHERE workspace_id = $workspace_id AND asset_id = ANY ($ids) AND closed_at IS NULL
+  AND last_seen >= (SELECT created_at FROM job_histories WHERE workspace_id = $workspace_id AND id = $run_id)
+GROUP BY asset_id
+"""
+
+
+async def plan_port_jobs(conn: Connection, step: Record, tool: Tool, assets: list[Subject]) -> list[Subject]:
+    """Return the jobs of a port scanner for a chunk of assets."""
+    if tool.needs_open_ports:  # Assets without an address, such as CNAMEs, get those that the run scanned.
+        asset_ids = [each["asset_id"] for each in assets if not each["addresses"]]
+        rows = await query.fetch_records(
+            conn, _SCANNED_ADDRESSES, ids=asset_ids, workspace_id=step["workspace_id"], run_id=step["run_id"]
+        )
+        scanned = {row["asset_id"]: row["addresses"] for row in rows}
+        assets = [each | {"addresses": scanned.get(each["asset_id"], each["addresses"])} for each in assets]
+    jobs = await _share_addresses(conn, step, [job for each in assets for job in _split_by_address(each)])
+    if tool.needs_open_ports:
+        jobs = await _add_open_ports(conn, step, jobs)
+    return _split_ports(jobs, step["config"]) if scans_port_list(tool) else jobs
+
+
+def _split_by_address(subject: Subject) -> list[Subject]:
+    """Return one copy of an asset's row per IP address, or the row itself if it has no known address."""
+    addresses = sorted(dict.fromkeys(subject["addresses"]), key=lambda address: address.version)
+    return [
+        dict(subject, ordinal=ordinal, spec={**subject["spec"], "address": str(address)})
+        for ordinal, address in enumerate(addresses)
+    ] or [subject]
+
+
+async def _add_open_ports(conn: Connection, step: Record, subjects: list[Subject]) -> list[Subject]:
+    """Keep the subjects whose address has open ports, and list those in `spec.open_ports`."""
+    rows = await query.fetch_records(
+        conn,
+        _OPEN_PORTS,
+        workspace_id=step["workspace_id"],
+        asset_ids=[each["asset_id"] for each in subjects],
+        is_intrusive=bool(step["config"].get("intrusive")),
+        listen_only=list(LISTEN_ONLY_PORTS),
+    )
+    open_ports = {(row["asset_id"], row["address"]): format_ports(row["ports"]) for row in rows}
+    return [
+        dict(each, spec={**each["spec"], "open_ports": ports})
+        for each in subjects
+        if (ports := open_ports.get((each["asset_id"], each["spec"]["address"])))
+    ]
+
+
+async def _share_addresses(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
     """Combine the subjects that have the same address, internal network and policies."""
     subjects = _follow_aliases(subjects)
     columns = ([each[name] for each in subjects] for name in ("asset_id", "target_id", "network_id", "spec"))
@@ -81,7 +146,7 @@ def _follow_aliases(subjects: Sequence[Subject]) -> list[Subject]:
     return [follow(each) if each["cname"] and not each["addresses"] else each for each in subjects]
 
 
-def split_ports(subjects: list[Subject], config: Mapping[str, object]) -> list[Subject]:
+def _split_ports(subjects: list[Subject], config: Mapping[str, object]) -> list[Subject]:
     """Give each subject one job per `PORTS_PER_JOB` of the step's ports, named in `spec.ports`.
 
     Each such job gets a batch of its own, so that it is stored as it ends and a crash repeats few of them.

@@ -4,29 +4,30 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
-
-_WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot", "nuclei"})
 
 _CONTEXT: Final = """
 SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
-  'domain', CASE WHEN t.kind = 'domain' THEN t.value END,
-  'url', CASE WHEN j.tool_id = 'nuclei' AND s.web_seen_at IS NOT NULL THEN s.url END,
-  'was_web', CASE WHEN j.tool_id = 'webprobe' THEN s.web_seen_at IS NOT NULL END,
-  'known_findings', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
+  'domain', CASE WHEN 'domain' = ANY ($keys) AND t.kind = 'domain' THEN t.value END,
+  'url', CASE WHEN 'url' = ANY ($keys) AND s.web_seen_at IS NOT NULL THEN s.url END,
+  'was_web', CASE WHEN 'was_web' = ANY ($keys) THEN s.web_seen_at IS NOT NULL END,
+  'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
     SELECT DISTINCT v.check_id || ' ' || v.url FROM vulnerabilities v
-    WHERE v.workspace_id = $1 AND v.asset_id = j.asset_id AND v.port = s.port AND v.tool_id = j.tool_id
+    WHERE v.workspace_id = $workspace_id AND v.asset_id = j.asset_id AND v.port = s.port
+      AND v.tool_id = j.tool_id
       AND (coalesce(v.resolved_at, v.closed_at) IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
       AND v.url IS NOT NULL
-    ORDER BY 1 LIMIT $3
+    ORDER BY 1 LIMIT $limit
   ) END
 )) AS context
 FROM jobs j
-JOIN targets t ON t.workspace_id = $1 AND t.id = j.target_id
-JOIN asset_services s ON s.workspace_id = $1 AND s.id = j.service_id
-WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
+JOIN targets t ON t.workspace_id = $workspace_id AND t.id = j.target_id
+JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = j.service_id
+WHERE j.workspace_id = $workspace_id AND j.id = ANY ($job_ids)
 """
 
 
@@ -35,14 +36,16 @@ async def get_web_context(
 ) -> dict[UUID, dict[str, object]]:
     """Return, by job id, the inventory's details about the service that each web scan job will scan.
 
-    The result is empty if `tool_id` needs no details. A job's details may have these keys:
+    A job's details have at most those of these keys that its tool lists in `Tool.web_context`:
 
     - `domain`: the target's domain.
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
     - `known_findings`: the service's open findings, each as a check ID, a space and a URL.
     """
-    if tool_id not in _WEB_TOOLS:
+    if not (keys := TOOLS[tool_id].web_context if tool_id in TOOLS else ()):
         return {}
-    rows = await conn.fetch(_CONTEXT, workspace_id, job_ids, MAX_KNOWN_FINDINGS)
+    rows = await query.fetch_records(
+        conn, _CONTEXT, workspace_id=workspace_id, job_ids=job_ids, keys=keys, limit=MAX_KNOWN_FINDINGS
+    )
     return {row["id"]: row["context"] for row in rows}

@@ -11,7 +11,8 @@ from prometheus_client.core import GaugeMetricFamily
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
 from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
-from runlane.scanning.tools import Category, Toolset
+from runlane.scanning.catalog import TOOLSETS
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.telemetry.metrics import DURATION_BUCKETS_S
 
@@ -83,7 +84,7 @@ async def registry_metrics(conn: Connection) -> list[GaugeMetricFamily]:
 
     jobs = GaugeMetricFamily("runlane_open_jobs", "Unfinished jobs.", labels=["toolset", "status"])
     counts = {(toolset, status): count for toolset, status, count in await conn.fetch(_OPEN_JOBS)}
-    for labels in product(Toolset, (JobStatus.PENDING, JobStatus.IN_PROGRESS)):
+    for labels in product(TOOLSETS, (JobStatus.PENDING, JobStatus.IN_PROGRESS)):
         jobs.add_metric(labels, counts.get(labels, 0))
 
     workers = GaugeMetricFamily("runlane_scan_workers", "Connected scan workers.", labels=["state"])

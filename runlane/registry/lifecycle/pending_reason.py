@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Final
 
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
-from runlane.scanning.tools.adapters import required_programs
+from runlane.scanning.catalog import required_programs
 
 MAX_COUNTED_AHEAD: Final = 10_000
 """Jobs ahead in line are counted up to this number and then reported as "more than" it."""

@@ -35,7 +35,8 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.lifecycle.states import RATE_UNSUPPORTED
 from runlane.registry.policies import coverage, exclusions
-from runlane.scanning.tools import TOOLS, RateControl
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import RateControl
 from runlane.scanning.tools.workloads import estimate_packets, job_timeout_s, required_rate
 
 MAX_RATES: Final = 1_000
@@ -103,17 +104,17 @@ async def check_rates_sufficient(
     Raises:
         Invalid: `rate.too_low`, with a field error for each affected step.
     """
-    needs = {step.step_id: required_rate(step.tool_id, step.config) for step in definition.steps}
+    needs = {step.step_id: required_rate(step.tool, step.config) for step in definition.steps}
     if max(needs.values(), default=1) <= 1:
         return
     lowest = await conn.fetchval(_LOWEST, workspace_id, run_id, max(needs.values()))
     errors = {}
     for step in definition.steps:
         if lowest is not None and _is_throttled(step.tool_id) and needs[step.step_id] > lowest:
-            probes = estimate_packets(step.tool_id, step.config) or 0
+            probes = estimate_packets(step.tool, step.config)
             errors[f"jobs.{step.step_id}"] = (
                 f"{probes} packets at {lowest} per second take {probes // lowest} s, but the job timeout is "
-                f"{job_timeout_s(step.tool_id, step.config):g} s. "
+                f"{job_timeout_s(step.tool, step.config):g} s. "
                 f"Scan fewer ports, or raise the rate limit to {needs[step.step_id]}."
             )
     if errors:
@@ -445,7 +446,7 @@ class RateCapacity:
 async def get_capacity(
     conn: Connection,
     workspace_id: UUID,
-    tool_id: str,
+    tool_id: str | None = None,
     step: tuple[UUID, str] | None = None,
     *,
     count_unclaimed: bool,
@@ -453,15 +454,16 @@ async def get_capacity(
     """Return a workspace's rate limits and their unused capacity, in packets or requests per second.
 
     Running jobs always count as using capacity. Queued jobs count too if `count_unclaimed` is true.
+    Without `tool_id`, the result is that for any tool that can be throttled.
 
     `step` is the `(run id, step id)` of the step that wants to start jobs. Passing it has two effects:
 
     - A limit counts as fully used if it is reserved for another step that has waited too long.
     - The result's `min_share` is the lowest rate at which a job of `step` can finish before its timeout.
     """
-    capacity = RateCapacity(workspace_id, is_paced=_is_throttled(tool_id))
+    capacity = RateCapacity(workspace_id, is_paced=tool_id is None or _is_throttled(tool_id))
     if step is not None:
-        capacity.min_share = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
+        capacity.min_share = required_rate(TOOLS.get(tool_id or ""), await conn.fetchval(_CONFIG, *step))
         capacity.reservation = await find_reservation(conn, workspace_id, step)
     for row in await conn.fetch(_RATES, workspace_id):
         if row["key"] is None:
@@ -575,7 +577,7 @@ async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[U
     """Return the usage of each exhausted rate limit, by its key."""
     if await conn.fetchrow(_RATES, workspace_id) is None:
         return {}
-    capacity = await get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
+    capacity = await get_capacity(conn, workspace_id, count_unclaimed=False)
     exhausted = capacity.exhausted_keys()
     labels = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, exhausted)}
     scoped = select(rates).filter_by(workspace_id=workspace_id).where(query.any_of(rates.c.id, exhausted))

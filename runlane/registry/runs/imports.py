@@ -44,7 +44,8 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
-from runlane.scanning.tools import TOOLS, Category
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
 from runlane.scanning.tools.scan_index import IndexEntry, ScanIndex
 
@@ -74,7 +75,8 @@ class ScanImport:
 
     @property
     def tool_id(self) -> str:
-        return self.file.format or "noop"
+        """The tool that wrote the file. An empty file is attributed to the tool that finds nothing."""
+        return self.file.format or next(name for name in TOOLS if TOOLS[name].category is Category.BENCH)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from runlane.db.connection import Connection
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import NO_WORKER, StepStatus
+from runlane.scanning.catalog import PROGRAMS
 from runlane.scanning.tools import Toolset
-from runlane.scanning.tools.adapters import PROGRAMS
 
 _OPTIONAL: Final = f"""
 SELECT s.step_id, t.toolset, t.enabled, w.allow_shared

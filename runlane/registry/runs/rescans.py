@@ -23,14 +23,17 @@ from runlane.db.crud import require_found
 from runlane.inventory import history
 from runlane.inventory.queries import get_finding
 from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
-from runlane.registry.definitions.model import BUILTIN, Definition, StepDefinition
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.scanning.tools import TOOLS, Category, FanOut
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.portlists import format_ports, parse_ports
+from runlane.scanning.tools.workloads import scans_port_list
 
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200
@@ -129,7 +132,7 @@ async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> S
         needs, config = step.needs, dict(step.config)
         if not set(needs) <= {each.step_id for each in kept}:
             needs = tuple(e.step_id for e in kept if step.step_id in definition.dependents(e.step_id))
-        if step.tool_id == "portprobe":
+        if scans_port_list(step.tool):
             config["ports"] = format_ports(sorted({*parse_ports(config.get("ports")), *asset["ports"]}))
         steps.append(replace(step, needs=needs, config=config))
     name = f"Rescan of {asset['value']}"
@@ -145,8 +148,7 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
     """
     finding = await get_finding(conn, workspace_id, finding_id)
     asset = await _get_asset(conn, workspace_id, finding.host_id)
-    # An exposure has no tool: it follows from the service's version.
-    tool_id = {None: "nmapprobe", "nmap": "nmapcheck"}.get(finding.tool_id, str(finding.tool_id))
+    tool_id = _choose_retest_tool(finding.tool_id)
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
         _EARLIER_SCAN, workspace_id, finding.host_id, Category.PORTS_SCANNER
     )
@@ -158,17 +160,19 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
         detail = f"The tool that reported '{finding.check_id}' cannot repeat it alone. Scan the target again."
         raise Conflict(detail, code="finding.not_retestable")
 
-    port = finding.port if finding.protocol == "tcp" and tool_id != "dnscheck" else None
+    tool = known[tool_id].tool
+    port = finding.port if finding.protocol == "tcp" and not tool.names_only else None
     is_needed = {
         # An imported name may be unknown to our resolver, which must not count as its removal.
-        "dnsprobe": earlier and parse_address(finding.host) is None,
-        "portprobe": port,
-        "webprobe": port and (finding.url or finding.tool_id in (None, "nuclei")),
-        tool_id: True,
+        Category.SUBDOMAINS: earlier and parse_address(finding.host) is None,
+        Category.PORTS_SCANNER: port,
+        Category.HTTP_PROBE: port and (finding.url or finding.tool_id is None or "url" in tool.web_context),
     }
+    # The probes prepare the check, because every worker has them.
+    probes = [step.tool_id for step in BUILTIN["builtin_only"].steps if is_needed.get(step.tool.category)]
     steps: list[StepDefinition] = []
-    for step in (known[tool] for tool, needed in is_needed.items() if needed):
-        config = {**step.config, "ports": str(port)} if step.tool_id == "portprobe" else step.config
+    for step in (known[each] for each in (*probes, tool_id)):
+        config = {**step.config, "ports": str(port)} if scans_port_list(step.tool) else step.config
         needs = tuple(each.step_id for each in steps[-1:])
         steps.append(replace(step, step_id=step.tool_name, needs=needs, config=config))
     definition = Definition("retest", tuple(steps))
@@ -266,9 +270,23 @@ async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) ->
 
 def _can_scan_alone(step: StepDefinition, host: str) -> bool:
     """Return whether a step has anything to do for one host, as opposed to a whole target."""
-    if step.tool_id == "dnsprobe":
+    if step.tool.resolves_one_name:
         return parse_address(host) is None
-    return (step.connector.manifest if step.connector else TOOLS[step.tool_id]).fans_out != FanOut.TARGETS
+    return step.tool.fans_out != FanOut.TARGETS
+
+
+def _choose_retest_tool(reporter_id: str | None) -> str:
+    """Return the ID of the tool that can repeat a finding of the tool `reporter_id`."""
+    if reporter_id is None:  # An exposure follows from the service's version.
+        return next(step.tool_id for step in _DEFAULT.steps if step.tool.needs_open_ports)
+    reporter = TOOLS.get(reporter_id)
+    if reporter is None or reporter.category is Category.VULNERABILITIES:
+        return reporter_id
+    # An imported port scan can contain findings, which the same program's checks repeat.
+    wanted = (reporter.toolset, Category.VULNERABILITIES)
+    return next(
+        (name for name, tool in TOOLS.items() if (tool.toolset, tool.category) == wanted), reporter_id
+    )
 
 
 async def _list_problems(

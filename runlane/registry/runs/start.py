@@ -29,7 +29,8 @@ from runlane.inventory.targets.selection import (
     source_from_selection,
 )
 from runlane.inventory.targets.service import get_target_values
-from runlane.registry.definitions.model import BUILTIN, Definition
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition, read_definition
 from runlane.registry.jobs import admission
@@ -37,6 +38,7 @@ from runlane.registry.lifecycle.states import Priority, RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.runs.lookups import LockedRun, lock_run
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
 from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES
 
@@ -210,7 +212,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     permission, secrets, rate limits and the number of unfinished runs.
     """
     if not merge_only:
-        await _check_noop_enabled(conn, request.definition)
+        await _check_test_tool_enabled(conn, request.definition)
         await check_open_run_limit(conn, request.workspace_id)
         definition = request.definition
         check_permission(definition.steps, may_intrude=request.may_intrude)
@@ -322,12 +324,14 @@ async def _require_secrets(conn: Connection, workspace_id: UUID, definition: Def
         raise Invalid(detail, code="secret.unknown", fields=errors)
 
 
-async def _check_noop_enabled(conn: Connection, definition: Definition) -> None:
+async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> None:
     # Dispatch and claims also skip a disabled tool, which holds back the jobs of runs that are already open.
-    step_id = next((step.step_id for step in definition.steps if step.tool_id == "noop"), None)
-    if step_id and not await query.fetch_value(conn, select(tools.c.enabled).filter_by(id="noop")):
+    tests = (each for each in definition.steps if not each.connector and each.tool.category is Category.BENCH)
+    step = next(tests, None)
+    if step and not await query.fetch_value(conn, select(tools.c.enabled).filter_by(id=step.tool_id)):
         detail = (
-            f"Step '{step_id}' uses the test tool 'noop', which is disabled. Use another tool, or ask the "
+            f"Step '{step.step_id}' uses the test tool '{step.tool_id}', which is disabled. "
+            "Use another tool, or ask the "
             "operator to set RUNLANE_ENABLE_NOOP_TOOL=true for `runlane admin migrate` or `runlane up`."
         )
         raise Invalid(detail, code="tool.disabled", fields={"definition": detail})

@@ -5,7 +5,6 @@ They detect a CNAME that points to a nonexistent name, and a DNS zone that anyon
 
 import asyncio
 import secrets
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
@@ -20,9 +19,9 @@ from runlane.scanning.probes.dnsprobe import request_transfers
 from runlane.scanning.probes.egress import Egress, target_host
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.network_checks import CheckResults, emit_findings
+from runlane.scanning.probes.options import SELECTION_OPTIONS
 from runlane.scanning.probes.resolver import QUERY_TIMEOUT_S, DnsLookupError, Resolver, ZoneTransfer
-from runlane.scanning.probes.stream import serve_stream
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import Category, Expectation, FanOut, Probe, Tool
 
 MAX_ALIASES: Final = 16
 
@@ -152,5 +151,13 @@ def _find_open_transfer(transfers: Mapping[str, ZoneTransfer], zone: str) -> str
     return None
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["dnscheck"], run_job))
+TOOL: Final = Tool(
+    "dnscheck",
+    Category.VULNERABILITIES,
+    FanOut.HOSTS,
+    Probe(run_job, SELECTION_OPTIONS),
+    lab=Expectation("that a zone transfer is refused", "open-zone-transfer", target={"host": "lab.test"}),
+    timeout_s=120,
+    parallelism=25,
+    names_only=True,
+)

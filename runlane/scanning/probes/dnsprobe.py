@@ -1,12 +1,13 @@
 """Subdomain discovery by zone transfer, falling back to a word list."""
 
 import asyncio
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field
 
 from runlane.core.hosts import MalformedHost, is_under, normalize_name
 from runlane.scanning.probes.egress import NO_ROUTE_ERRNOS, Egress
@@ -20,9 +21,9 @@ from runlane.scanning.probes.resolver import (
     is_below_any,
     transfer_zone,
 )
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.wildcards import Records, Wildcard, detect_wildcard, flatten
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import LAB_HOST, Category, Expectation, FanOut, Probe, Tool
+from runlane.scanning.tools.adapters.options import integer, strict
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_DNS_VALUES, MAX_KNOWN_NAMES, RECORD_TYPES
 
@@ -364,5 +365,22 @@ def _parse_wordlist(job: ProbeJob) -> Sequence[str]:
         raise BadInput(f"Invalid option 'wordlist': {error}") from error
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["dnsprobe"], run_job))
+def _check_word(word: str) -> str:
+    try:
+        return normalize_name(word, underscores=True)
+    except MalformedHost as error:
+        raise ValueError(f"Word {word[:64]!r} in the wordlist is not a valid DNS name. {error}") from error
+
+
+_WORDS = Annotated[list[Annotated[str, AfterValidator(_check_word)]], Field(max_length=MAX_WORDS)]
+
+TOOL: Final = Tool(
+    "dnsprobe",
+    Category.SUBDOMAINS,
+    FanOut.TARGETS,
+    Probe(run_job, {"wordlist": strict(_WORDS), "concurrency": integer(1, 100)}),
+    lab=Expectation("a subdomain", {"name": LAB_HOST}, target={"host": "lab.test", "kind": "domain"}),
+    timeout_s=600,
+    parallelism=5,
+    resolves_one_name=True,
+)

@@ -4,7 +4,6 @@ import asyncio
 import re
 import socket
 import ssl
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -30,11 +29,11 @@ from runlane.scanning.probes.network_checks import (
     emit_findings,
     find_subject,
 )
+from runlane.scanning.probes.options import CHECK_OPTIONS
 from runlane.scanning.probes.protocol_detectors import DETECTORS
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.tls import TlsSession
 from runlane.scanning.probes.web import TIME_BUDGET
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import Category, Expectation, FanOut, Probe, Tool
 from runlane.scanning.tools.checks.model import Check, search
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import PRINTER_PORTS
@@ -351,5 +350,17 @@ def _raise_if_temporary(reply: bytes) -> None:
         raise ConnectionError(f"The service is temporarily unavailable: {decode_banner(reply)[:100]!r}")
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["netcheck"], run_job))
+TOOL: Final = Tool(
+    "netcheck",
+    Category.VULNERABILITIES,
+    FanOut.SERVICES,
+    Probe(run_job, CHECK_OPTIONS),
+    lab=Expectation(
+        "that the mail server confirms no user names",
+        "smtp-user-enumeration",
+        {"only": ["smtp-user-enumeration"]},
+        {"host": "mail.lab.test", "port": 12525, "service": "smtp", "url": None},
+    ),
+    timeout_s=120,
+    parallelism=25,
+)

@@ -5,10 +5,11 @@ import os
 import signal
 import sys
 import time
+from typing import Final
 
 from runlane.scanning.probes.job import BadInput, Emit, ProbeJob, ProbeOutcome, ProbeResult
-from runlane.scanning.probes.stream import serve_stream
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import Category, FanOut, Probe, RateControl, Tool
+from runlane.scanning.tools.adapters.options import integer, strict
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -57,5 +58,24 @@ async def _wait_for_release() -> None:
     await released.wait()
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["noop"], run_job))
+_OPTIONS: Final = {
+    **dict.fromkeys(("sleep_ms", "freeze_ms", "linger_ms"), integer(0, 86_400_000)),
+    **dict.fromkeys(("hold", "fatal"), strict(str)),
+    **dict.fromkeys(("fail_first", "hang_first"), integer(0, 2**31)),
+    "stderr_bytes": integer(0, 100_000_000),
+    "records": integer(0, 10_000_000),
+    "exit": integer(0, 255),
+    "data": strict(object),
+}
+
+TOOL: Final = Tool(
+    "noop",
+    Category.BENCH,
+    FanOut.TARGETS,
+    Probe(run_job, _OPTIONS),
+    lab=None,
+    timeout_s=25_200,
+    parallelism=100,
+    max_batch=100,
+    rate_control=RateControl.PASSIVE,
+)

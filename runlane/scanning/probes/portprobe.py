@@ -1,7 +1,6 @@
 """A TCP port scanner that also identifies the services that it finds."""
 
 import asyncio
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,9 +12,9 @@ from runlane.scanning.probes.egress import Egress, target_host
 from runlane.scanning.probes.identification import ServiceIdentifier
 from runlane.scanning.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.port_discovery import PortDiscovery, retry_exhausted
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.tls import note_certificate_omissions
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import OPEN_PORT, Category, FanOut, Probe, Tool
+from runlane.scanning.tools.adapters.options import PORTS, integer
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
 from runlane.scanning.tools.workloads import SEND_FRACTION
@@ -154,5 +153,12 @@ def _select_ports(job: ProbeJob) -> list[int]:
     )
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["portprobe"], run_job))
+TOOL: Final = Tool(
+    "portprobe",
+    Category.PORTS_SCANNER,
+    FanOut.HOSTS,
+    Probe(run_job, {"ports": PORTS, "concurrency": integer(1, MAX_CONCURRENCY)}),
+    lab=OPEN_PORT,
+    timeout_s=300,
+    parallelism=25,
+)

@@ -5,41 +5,18 @@ starts no threads and opens no files, so it is safe to fork afterwards.
 """
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Final
 
-from runlane.scanning.probes import (
-    dnscheck,
-    dnsprobe,
-    netcheck,
-    noop,
-    portprobe,
-    screenshot,
-    udpcheck,
-    webcheck,
-    webcrawl,
-    webprobe,
-)
-from runlane.scanning.probes.job import RunJob
+from runlane.scanning.probes import noop
 from runlane.scanning.probes.stream import serve_stream
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import Probe, find_tools
 from runlane.scanning.tools.checks import builtin_checks
 
-PROBES: Final[Mapping[str, RunJob]] = {
-    "dnsprobe": dnsprobe.run_job,
-    "dnscheck": dnscheck.run_job,
-    "netcheck": netcheck.run_job,
-    "udpcheck": udpcheck.run_job,
-    "portprobe": portprobe.run_job,
-    "webprobe": webprobe.run_job,
-    "webcrawl": webcrawl.run_job,
-    "webcheck": webcheck.run_job,
-    "noop": noop.run_job,
-}
-
-BROWSER_PROBE: Final = "screenshot"
+_TOOLS: Final = find_tools("runlane.scanning.probes")
+PROBES: Final = {name: tool.runner for name, tool in _TOOLS.items() if isinstance(tool.runner, Probe)}
 
 _LAZY_IMPORTS: Final = (
     "cryptography.hazmat.backends.openssl.backend",
@@ -74,7 +51,7 @@ def _run_empty_job() -> None:
     try:
         os.write(jobs, b'{"job":"warm-up","target":{"host":"localhost"}}\n')
         os.close(jobs)
-        serve_stream(TOOLS["noop"], noop.run_job, source, sink)
+        serve_stream(noop.TOOL, noop.run_job, source, sink)
     finally:
         for fd in (source, output, sink):
             os.close(fd)
@@ -85,6 +62,4 @@ def serve(tool: str, on_mark: Callable[[str], None]) -> int:
 
     `on_mark` is called with the value of each input line `{"mark": ...}`, which starts a batch of jobs.
     """
-    if tool == BROWSER_PROBE:
-        return screenshot.serve()
-    return serve_stream(TOOLS[tool], PROBES[tool], on_mark=on_mark)
+    return serve_stream(_TOOLS[tool], PROBES[tool].run_job, cleanup=PROBES[tool].cleanup, on_mark=on_mark)

@@ -8,7 +8,6 @@ import asyncio
 import os
 import re
 import shutil
-import sys
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from importlib import import_module
@@ -16,11 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from runlane.scanning.probes.egress import Egress, Scope, target_host
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.options import PATH_OPTIONS
 from runlane.scanning.probes.proxy import EgressProxy
 from runlane.scanning.probes.responses import Inconclusive
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.web import TIME_BUDGET, candidate_urls, web_result
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import LAB_URL, Category, Expectation, FanOut, Probe, RateControl, Tool, Toolset
+from runlane.scanning.tools.adapters import chromium
+from runlane.scanning.tools.adapters.options import integer
 from runlane.scanning.tools.browser import ENVIRONMENT, EXECUTABLES, FLAGS, PATH_VARIABLE, can_use_sandbox
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_file, is_harmless
 from runlane.scanning.tools.outcomes import JobReason
@@ -293,11 +294,24 @@ class _PageVisit:
             await asyncio.sleep(_POLL_S)
 
 
-def serve() -> int:
-    """Take screenshots for the jobs on standard input until it ends, and return the exit code."""
-    browser = SharedBrowser()
-    return serve_stream(TOOLS["screenshot"], browser.run_job, cleanup=browser.close)
+_BROWSER: Final = SharedBrowser()
+_PIXELS: Final = integer(200, 4_000)
+_OPTIONS: Final = {**PATH_OPTIONS, "width": _PIXELS, "height": _PIXELS, "page_s": integer(1, 60)}
 
-
-if __name__ == "__main__":
-    sys.exit(serve())
+TOOL: Final = Tool(
+    "screenshot",
+    Category.SCREENSHOT,
+    FanOut.WEB_SERVICES,
+    Probe(_BROWSER.run_job, _OPTIONS, (chromium.PROGRAM,), _BROWSER.close),
+    lab=Expectation("a picture of the site", {"url": LAB_URL}),
+    timeout_s=120,
+    parallelism=3,
+    toolset=Toolset.BROWSER,
+    rate_control=RateControl.UNSUPPORTED,
+    slots=1,
+    min_batch=12,  # Each batch starts a browser, which takes as long as several screenshots.
+    max_batch=20,
+    large_max_batch=20,
+    max_line_bytes=MAX_PNG_BYTES * 3 // 2,
+    web_context=("domain",),
+)

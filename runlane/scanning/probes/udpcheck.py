@@ -2,14 +2,14 @@
 
 import asyncio
 import socket
-import sys
 from contextlib import suppress
 from typing import Final
 
 from runlane.scanning.probes.egress import Egress, enable_icmp_errors, target_host
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
-from runlane.scanning.probes.stream import serve_stream
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.probes.options import CHECK_OPTIONS
+from runlane.scanning.tools import Category, Expectation, FanOut, Probe, Tool
+from runlane.scanning.tools.adapters.options import PORTS
 from runlane.scanning.tools.checks.model import Check, Exchange, format_evidence, render, search
 from runlane.scanning.tools.portlists import MAX_PORT, parse_ranges
 
@@ -136,5 +136,12 @@ async def _request(egress: Egress, endpoint: tuple[str, int], requests: list[byt
     raise TimeoutError
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["udpcheck"], run_job))
+TOOL: Final = Tool(
+    "udpcheck",
+    Category.VULNERABILITIES,
+    FanOut.HOSTS,
+    Probe(run_job, {**CHECK_OPTIONS, "ports": PORTS}),
+    lab=Expectation("that the IPMI port is closed", "ipmi-exposed", {"only": ["ipmi-exposed"]}),
+    timeout_s=120,
+    parallelism=25,
+)

@@ -8,7 +8,6 @@ attempts are intrusive.
 import base64
 import re
 import secrets
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,8 +15,8 @@ from functools import partial
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
     MAX_SCRIPT_BYTES,
@@ -37,7 +36,8 @@ from runlane.scanning.probes.web_witness import (
 )
 from runlane.scanning.probes.webcrawl import Crawler, Link
 from runlane.scanning.probes.webprobe import follow_redirects
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
+from runlane.scanning.tools.adapters.options import integer
 from runlane.scanning.tools.checks.model import Check, HttpRule, search
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
@@ -621,5 +621,13 @@ def _choose_control(url: Url, path: str) -> Url:
     return replace(url, path=similar, query="")
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["webcheck"], run_job))
+TOOL: Final = Tool(
+    "webcheck",
+    Category.VULNERABILITIES,
+    FanOut.WEB_SERVICES,
+    Probe(run_job, {**CRAWL_OPTIONS, **CHECK_OPTIONS, "max_directories": integer(0, 500)}),
+    lab=GIT_REPOSITORY,
+    timeout_s=300,
+    parallelism=5,
+    web_context=("domain", "known_findings"),
+)

@@ -7,7 +7,6 @@ link. Even an intrusive scan skips non-GET forms, excluded paths and links such 
 
 import asyncio
 import re
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -18,8 +17,8 @@ from runlane.core.hosts import is_under
 from runlane.scanning.probes.html import decode_entities
 from runlane.scanning.probes.http1 import BoundedBody
 from runlane.scanning.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOptions, ProbeResult
+from runlane.scanning.probes.options import CRAWL_OPTIONS
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
     MAX_SCRIPT_BYTES,
@@ -28,7 +27,7 @@ from runlane.scanning.probes.web import (
     web_result,
 )
 from runlane.scanning.probes.web_detectors import find_listing
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.harmless import has_harmless_query, is_document, is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
@@ -383,5 +382,13 @@ def _read_sitemap(response: WebResponse, text: str) -> Iterator[Url]:
             yield url
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["webcrawl"], run_job))
+TOOL: Final = Tool(
+    "webcrawl",
+    Category.URL_DISCOVERY,
+    FanOut.WEB_SERVICES,
+    Probe(run_job, CRAWL_OPTIONS),
+    lab=LINKED_PAGE,
+    timeout_s=300,
+    parallelism=5,
+    web_context=("domain",),
+)

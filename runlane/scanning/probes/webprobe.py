@@ -6,15 +6,14 @@ A port that does not speak HTTP gives a valid empty result. If it responds in an
 
 import hashlib
 import re
-import sys
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.options import PATH_OPTIONS
 from runlane.scanning.probes.responses import Inconclusive, WebResponse, resolve_link
-from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.technologies import find_technologies
 from runlane.scanning.probes.tls import describe_session, note_certificate_omissions
 from runlane.scanning.probes.web import (
@@ -26,7 +25,8 @@ from runlane.scanning.probes.web import (
     web_result,
 )
 from runlane.scanning.probes.webcrawl import find_names
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import WEBSITE, Category, FanOut, Probe, Tool
+from runlane.scanning.tools.adapters.options import HEADERS
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import Url
@@ -197,5 +197,13 @@ async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
     return hashlib.sha256(favicon.body).hexdigest()
 
 
-if __name__ == "__main__":
-    sys.exit(serve_stream(TOOLS["webprobe"], run_job))
+TOOL: Final = Tool(
+    "webprobe",
+    Category.HTTP_PROBE,
+    FanOut.SERVICES,
+    Probe(run_job, {**PATH_OPTIONS, "headers": HEADERS}),
+    lab=WEBSITE,
+    timeout_s=60,
+    parallelism=10,
+    web_context=("domain", "was_web"),
+)

@@ -1,12 +1,13 @@
-"""The catalog of built-in scan tools, and the parsing of their output records. Nothing here does I/O."""
+"""The declaration of a scan tool, and the parsing of its output records. Nothing here does I/O."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+import pkgutil
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
-from functools import partial
-from types import MappingProxyType
-from typing import Final, TypeAlias
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
+from runlane.core.errors import Defect
 from runlane.scanning.tools import records
 from runlane.scanning.tools.outcomes import add_rejection
 from runlane.scanning.tools.records import (
@@ -20,35 +21,23 @@ from runlane.scanning.tools.records import (
     UrlRecord,
 )
 
-__all__ = [
-    "DEFAULT_SLOTS",
-    "RECORD_PARSERS",
-    "TOOLS",
-    "Category",
-    "FanOut",
-    "MalformedRecord",
-    "ParsedRecords",
-    "ProcessMode",
-    "RateControl",
-    "Record",
-    "Tool",
-    "Toolset",
-    "parse_records",
-]
+if TYPE_CHECKING:
+    from runlane.scanning.probes.job import RunJob
+    from runlane.scanning.tools.adapters.adapter import Adapter, Program
+    from runlane.scanning.tools.adapters.options import Schema
+
+__all__ = ["Category", "MalformedRecord"]
 
 Record: TypeAlias = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | FindingRecord | ScreenshotRecord
 
 
 class Toolset(StrEnum):
-    """A group of scan tools that are installed together on a worker. Each group has its own task queues."""
+    """The toolsets that are not named after a program.
+
+    A toolset is a group of scan tools that are installed together on a worker. It has its own task queues.
+    """
 
     PROBE = "probe"  # the built-in probes
-    SUBFINDER = "subfinder"
-    NAABU = "naabu"
-    HTTPX = "httpx"
-    NUCLEI = "nuclei"
-    KATANA = "katana"
-    NMAP = "nmap"
     BROWSER = "browser"
     CONTAINER = "container"  # connectors
 
@@ -82,21 +71,62 @@ class RateControl(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Probe:
+    """The implementation of a scan tool that is written in Python."""
+
+    run_job: "RunJob"
+    schema: "Schema"
+    """The step options accepted in addition to the common ones."""
+    programs: "tuple[Program, ...]" = ()
+    cleanup: Callable[[], Awaitable[None]] | None = None
+    """Runs after the process's last job."""
+    process_mode: ClassVar = ProcessMode.STREAM
+
+
+LAB_HOST: Final = "www.lab.test"
+LAB_PORT: Final = 18080
+LAB_URL: Final = f"http://{LAB_HOST}:{LAB_PORT}/"
+
+
+@dataclass(frozen=True, slots=True)
+class Expectation:
+    """The result that `runlane worker verify` requires of one job against the small lab."""
+
+    description: str
+    result: Mapping[str, object] | str
+    """Fields that one of the job's records must have, or the ID of a check that must pass."""
+    options: Mapping[str, object] = field(default_factory=dict)
+    target: Mapping[str, object] = field(default_factory=dict)
+    """The fields in which the job's target differs from the lab's website."""
+    runner: "Adapter | None" = None
+    """Replaces the tool's adapter if that would contact third parties."""
+
+
+OPEN_PORT: Final = Expectation("the open port", {"port": LAB_PORT}, {"ports": [LAB_PORT]})
+WEBSITE: Final = Expectation("the site and its title", {"url": LAB_URL, "status": 200, "title": "Small lab"})
+LINKED_PAGE: Final = Expectation("a linked page", {"url": f"{LAB_URL}page-1"})
+GIT_REPOSITORY: Final = Expectation("the Git repository", {"check": "exposed-git"})
+
+
+@dataclass(frozen=True, slots=True)
 class Tool:
-    """The definition of a scan tool: the objects it scans, the records it produces, and its limits."""
+    """The declaration of a scan tool. The registry knows nothing else about it."""
 
     name: str
     category: Category
     fans_out: FanOut
+    runner: "Probe | Adapter"
+    _: KW_ONLY
+    lab: Expectation | None
     timeout_s: float
     """Timeout of one job. The batch timeout is derived from this and `parallelism`."""
     parallelism: int
     """Maximum number of concurrent jobs in a batch."""
-    toolset: Toolset = Toolset.PROBE
-    process_mode: ProcessMode = ProcessMode.STREAM
+    toolset: str = ""
+    """Defaults to the name of the first program, or to `probe` if the tool needs none."""
     rate_control: RateControl = RateControl.THROTTLED
-    slots: int = 8
-    """Concurrent batches per worker by default. The tools of a toolset share their slots."""
+    slots: int = 2
+    """Concurrent batches per worker by default, for a tool with programs. A toolset shares its slots."""
     min_batch: int = 1
     """Minimum jobs per batch when enough are due. For a program, the jobs that it scans concurrently."""
     max_batch: int = 25
@@ -112,8 +142,41 @@ class Tool:
     """The tool's version, which is recorded with each job attempt."""
     names_only: bool = False
     """Whether the tool scans only host names, so that IP addresses get no job."""
-    shares_addresses: bool = False
-    """For a port scanner, whether the assets that have the same IP address share one job."""
+    accepts: Callable[[Mapping[str, Any], Mapping[str, object]], bool] = lambda _spec, _config: True
+    """Returns whether a host or service gets a job, given the job's spec and the step's options."""
+    web_context: tuple[Literal["domain", "url", "was_web", "known_findings"], ...] = ()
+    """The inventory's details that are added to the spec of a service's job when it is claimed."""
+    private_options: tuple[str, ...] = ()
+    """Options that could reach into a shared worker's network, and so need the workspace's own workers."""
+    needs_open_ports: bool = False
+    """Whether the tool identifies the ports that an earlier step found, which it gets as `open_ports`."""
+    resolves_one_name: bool = False
+    """Whether a tool that scans targets can also look up a single name, as a rescan needs."""
+    confirms_passes: bool = True
+    """False if a check that reports nothing may not have understood the service."""
+    tries_per_port: Callable[[Mapping[str, object]], int] = lambda _config: 1
+    """For a port scanner, returns the most packets that it sends to one port with these options."""
+    host_timeout_s: Callable[[Mapping[str, object]], float] | None = None
+    """Returns the time after which the program itself gives up on a host with these options."""
+
+    def __post_init__(self) -> None:
+        default = self.runner.programs[0].name if self.runner.programs else Toolset.PROBE
+        object.__setattr__(self, "toolset", str(self.toolset or default))
+
+
+def find_tools(*packages: str) -> dict[str, Tool]:
+    """Import the modules of these packages, and return the `Tool` constants in them by name.
+
+    Raises:
+        Defect: Two tools have the same name.
+    """
+    tools: dict[str, Tool] = {}
+    for package in packages:
+        for module in pkgutil.iter_modules(import_module(package).__path__, f"{package}."):
+            for value in vars(import_module(module.name)).values():
+                if isinstance(value, Tool) and tools.setdefault(value.name, value) is not value:
+                    raise Defect(f"{module.name} declares a second tool named {value.name!r}. Rename it.")
+    return tools
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,105 +186,6 @@ class ParsedRecords:
     records: Collection[Record]
     reasons: Mapping[str, int]
     """The number of malformed records by reason."""
-
-
-# Batches of external programs are small, which limits the impact of one bad target.
-_per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, slots=2, large_max_batch=50)
-_per_job = partial(
-    Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, slots=2, max_batch=6, large_max_batch=12
-)
-# nmap's version probes and scripts mostly wait for answers, and they ignore its --max-rate.
-_nmap_follow_up = partial(
-    _per_job,
-    timeout_s=300,
-    toolset=Toolset.NMAP,
-    rate_control=RateControl.UNSUPPORTED,
-    parallelism=12,
-    min_batch=12,
-    max_batch=25,
-    large_max_batch=50,
-)
-
-
-_ALL: Final = (
-    Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=600, parallelism=5),
-    Tool(
-        "portprobe",
-        Category.PORTS_SCANNER,
-        FanOut.HOSTS,
-        timeout_s=300,
-        parallelism=25,
-        shares_addresses=True,
-    ),
-    Tool("dnscheck", Category.VULNERABILITIES, FanOut.HOSTS, timeout_s=120, parallelism=25, names_only=True),
-    Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
-    Tool("udpcheck", Category.VULNERABILITIES, FanOut.HOSTS, timeout_s=120, parallelism=25),
-    Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
-    Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool(
-        "noop",
-        Category.BENCH,
-        FanOut.TARGETS,
-        timeout_s=25_200,
-        parallelism=100,
-        max_batch=100,
-        rate_control=RateControl.PASSIVE,
-    ),
-    _per_batch("naabu", Category.PORTS_SCANNER, FanOut.HOSTS, timeout_s=300, toolset=Toolset.NAABU),
-    _per_batch(
-        "httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX, min_batch=25
-    ),
-    _per_batch(
-        "nuclei",
-        Category.VULNERABILITIES,
-        FanOut.SERVICES,
-        timeout_s=900,
-        toolset=Toolset.NUCLEI,
-        min_batch=25,
-    ),
-    _per_batch(
-        "katana",
-        Category.URL_DISCOVERY,
-        FanOut.WEB_SERVICES,
-        timeout_s=300,
-        toolset=Toolset.KATANA,
-        min_batch=5,
-    ),
-    _per_job(
-        "subfinder",
-        Category.SUBDOMAINS,
-        FanOut.TARGETS,
-        timeout_s=900,
-        toolset=Toolset.SUBFINDER,
-        rate_control=RateControl.PASSIVE,
-    ),
-    _per_job("nmap", Category.PORTS_SCANNER, FanOut.HOSTS, timeout_s=300, toolset=Toolset.NMAP),
-    _nmap_follow_up("nmapprobe", Category.PORTS_SCANNER, FanOut.HOSTS, shares_addresses=True),
-    _nmap_follow_up("nmapcheck", Category.VULNERABILITIES, FanOut.SERVICES),
-    Tool(
-        "screenshot",
-        Category.SCREENSHOT,
-        FanOut.WEB_SERVICES,
-        timeout_s=120,
-        parallelism=3,
-        toolset=Toolset.BROWSER,
-        rate_control=RateControl.UNSUPPORTED,
-        slots=1,
-        min_batch=12,  # Each batch starts a browser, which takes as long as several screenshots.
-        max_batch=20,
-        large_max_batch=20,
-        max_line_bytes=records.MAX_PNG_BYTES * 3 // 2,
-    ),
-)
-
-TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})
-
-DEFAULT_SLOTS: Final[Mapping[Toolset, int]] = {
-    **{tool.toolset: tool.slots for tool in _ALL},
-    Toolset.CONTAINER: 2,
-}
-"""The toolsets that a scan worker offers by default, with their concurrent batches."""
 
 
 def _reject_record(raw: object) -> Record:

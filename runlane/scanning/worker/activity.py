@@ -17,8 +17,9 @@ from temporalio import activity
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
 from runlane.core.secret_refs import resolve_references
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, BatchInput, BatchResult, ClaimedBatch
-from runlane.scanning.tools import TOOLS, Tool
+from runlane.scanning.tools import Tool
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.batch import BatchSpec, ToolBatch
 from runlane.scanning.worker.children import call_periodically

@@ -7,9 +7,10 @@ from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions
 from runlane.scanning.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
-from runlane.scanning.tools.adapters.options import ToolOptions
+from runlane.scanning.tools.adapters.options import PORTS, ToolOptions
 from runlane.scanning.tools.exclusions import read_denied
 from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.portlists import MalformedPorts
 from runlane.scanning.tools.targets import TargetKind
 
 
@@ -42,6 +43,8 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
         options = apply_job_options(options, job)
         egress = create_egress(options)
         egress.check_exclusions(tool_job.host, tool_job.port)
+        if adapter.schema.get("ports") is PORTS and not options.ports("ports"):
+            return EarlyOutcome(Outcome.SKIPPED, "All requested ports are excluded from scanning.")
         if reason := adapter.skip_reason(tool_job, options):
             return EarlyOutcome(Outcome.SKIPPED, reason)
         if not adapter.needs_address:
@@ -51,7 +54,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
         addresses = await egress.resolve(tool_job.host)
     except EgressDenied as error:
         return EarlyOutcome(Outcome.SKIPPED, str(error))
-    except (BadTarget, BadInput) as error:
+    except (BadTarget, BadInput, MalformedPorts) as error:
         return EarlyOutcome(Outcome.FATAL, str(error))
     except DnsTimeout as error:
         return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
@@ -65,11 +68,13 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
-    """Return a copy of a batch's tool options with one job's scan exclusions and rate limit added.
+    """Return a copy of a batch's tool options with one job's exclusions, rate limit and part of the ports.
 
     Raises:
         BadInput: The job's exclusions are invalid.
     """
+    if ports := job.target.get("ports"):
+        options = replace(options, values={**options.values, "ports": ports})
     try:
         deny = (*options.deny, *read_denied(job.target.get("deny")))
         return replace(options, deny=deny, rate_per_s=get_job_rate(job))

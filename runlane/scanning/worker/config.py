@@ -53,7 +53,7 @@ class ScanSettings:
     """Folder of the credential and the spool; only one worker may use it at a time."""
     name: str
     toolsets: Mapping[str, int] = field(default_factory=lambda: {"probe": 8})
-    """Concurrent batches per toolset. Toolsets do not share slots."""
+    """Concurrent batches per toolset, or empty for the defaults of all. Toolsets do not share slots."""
     tools: Mapping[str, str] = field(default_factory=dict)
     """Detected versions of external tools."""
     enrollment_key: str = field(default="", repr=False)

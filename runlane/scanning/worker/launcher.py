@@ -30,7 +30,7 @@ from typing import Final, NoReturn
 
 from runlane.core.processes import adopt_orphans, kill_group, kill_process
 from runlane.scanning.probes import recog
-from runlane.scanning.probes.programs import BROWSER_PROBE, PROBES, serve, warm_up
+from runlane.scanning.probes.programs import PROBES, serve, warm_up
 from runlane.scanning.worker import confinement
 
 TERM_GRACE_S: Final = 2.0
@@ -246,7 +246,7 @@ def _parse_request(message: dict[str, object]) -> LaunchRequest:
             "A request to start a scan process must specify exactly one of `probe` and "
             "`argv` (an external program)."
         )
-    if request.probe is not None and request.probe not in (*PROBES, BROWSER_PROBE):
+    if request.probe is not None and request.probe not in PROBES:
         raise KeyError(f"Unknown probe {request.probe}: no probe has this name.")
     return request
 

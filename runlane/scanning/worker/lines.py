@@ -165,20 +165,20 @@ def encode_mark(mark: str) -> bytes:
 class ProbeArgv:
     """Builds the command line that users see for a job of a probe.
 
-    These scanners are forked and have no real command line. Users instead see the scanner's Python module and
-    the job's JSON input, with long values shortened. To repeat the job, pipe such input to
-    `python -m <module>`.
+    These scanners are forked and have no real command line. Users instead see a Python module, the probe's
+    name and the job's JSON input, with long values shortened. To repeat the job, pipe such input to
+    `python -m <module> <probe>`.
     """
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:
-        self._module = f"runlane.scanning.probes.{probe}"
+        self._probe = probe
         self._options = orjson.dumps({name: _abbreviate(value) for name, value in options.items()})[1:-1]
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
         for name in ("known_names", "known_findings"):
             if name in job.target:
                 job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
-        return self._module, _encode_job(job, self._options)[:-1].decode()
+        return "runlane.scanning.probes", self._probe, _encode_job(job, self._options)[:-1].decode()
 
 
 def _abbreviate(value: object) -> object:

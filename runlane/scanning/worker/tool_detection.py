@@ -15,8 +15,7 @@ from uuid import uuid4
 import structlog
 
 from runlane.core.errors import Unavailable
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import PROGRAMS, required_programs
+from runlane.scanning.catalog import PROGRAMS, TOOLS, required_programs
 from runlane.scanning.tools.adapters.adapter import Program, ToolContext
 from runlane.scanning.worker.children import ChildSpec, Launcher
 from runlane.scanning.worker.confinement import ResourceLimits

@@ -6,9 +6,9 @@ from functools import partial
 from typing import TypeAlias
 
 from runlane.core.errors import Defect, Invalid
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import ClaimedBatch
-from runlane.scanning.tools import TOOLS, Tool, Toolset
-from runlane.scanning.tools.adapters import ADAPTERS, PROGRAMS
+from runlane.scanning.tools import Tool, Toolset
 from runlane.scanning.tools.adapters.adapter import Adapter, PerBatch, PerJob
 from runlane.scanning.tools.connectors import read_manifest
 from runlane.scanning.worker.batch import BatchSpec, ProbeBatch, ToolBatch
@@ -48,16 +48,18 @@ def resolve_tool(
     tool = TOOLS.get(claimed.tool_id)
     if tool is None:
         return UnavailableTool(f"Tool {claimed.tool_id} is unknown to this worker.")
-    if tool.name in PROGRAMS and tool.name not in programs.versions:
+    if tool.runner.programs and tool.name not in programs.versions:
         return UnavailableTool(f"Tool {tool.name} is not installed on this host.")
-    if tool.toolset is Toolset.BROWSER:
-        return AvailableTool(tool, programs.versions[tool.name], partial(BrowserBatch, programs))
-    adapter = ADAPTERS.get(tool.name)
-    if adapter is None:
-        return AvailableTool(
-            tool, tool.version, lambda spec, on_finished: ProbeBatch(programs.launcher, spec, on_finished)
-        )
-    return AvailableTool(tool, programs.versions[tool.name], partial(create_program_batch, programs, adapter))
+    version = programs.versions.get(tool.name, tool.version)
+    return AvailableTool(tool, version, partial(create_builtin_batch, programs))
+
+
+def create_builtin_batch(host: ProgramHost, spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
+    if isinstance(spec.tool.runner, Adapter):
+        return create_program_batch(host, spec.tool.runner, spec, on_finished)
+    if spec.tool.toolset == Toolset.BROWSER:
+        return BrowserBatch(host, spec, on_finished)
+    return ProbeBatch(host.launcher, spec, on_finished)
 
 
 def create_program_batch(

@@ -16,6 +16,7 @@ import structlog
 
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
+from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.probes.recog import read_fingerprints
 from runlane.scanning.protocol import JoinResponse
 from runlane.scanning.tools import Toolset
@@ -155,7 +156,9 @@ def _candidate_toolsets(settings: ScanSettings, mode: _ContainerMode | None) -> 
     The group `container` is left out unless the worker is allowed to run containers.
     """
     excluded = Toolset.CONTAINER if mode is None else None
-    return {toolset: slots for toolset, slots in settings.toolsets.items() if toolset != excluded}
+    return {
+        toolset: slots for toolset, slots in (settings.toolsets or TOOLSETS).items() if toolset != excluded
+    }
 
 
 async def _join_unless_stopped(

@@ -4,7 +4,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.maintenance.migrate import seed_tools
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 
 pytestmark = pytest.mark.integration
 

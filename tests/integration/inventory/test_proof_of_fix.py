@@ -19,11 +19,10 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.registry.runs.rescans import get_retest
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import banners, dnscheck, netcheck, portprobe, udpcheck, webcheck, webprobe
 from runlane.scanning.probes.job import ProbeResult
 from runlane.scanning.protocol import ClaimedJob
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import ADAPTERS
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher
@@ -35,6 +34,7 @@ from tests.support.registry.merge_harness import MergeHarness, at
 from tests.support.scanner import program_batches
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, run_job
+from tests.support.scanner.program_jobs import ADAPTERS
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_sshd, run_valkey
 from tests.support.servers.nginx import run_nginx, write_files

@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.inventory.history import diff_run, get_attributes
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools.adapters.httpx import read_response
 from runlane.scanning.tools.records import Fields
 from tests.support.registry.merge_harness import MergeHarness

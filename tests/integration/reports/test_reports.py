@@ -163,7 +163,9 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
 
 
 async def test_unchecked_entries_are_not_changes(merge_harness: MergeHarness, owner: Caller) -> None:
-    await scan(merge_harness, 1, EXPOSED_GIT, finding("nmap:http-title", severity="info"))
+    await scan(merge_harness, 1, EXPOSED_GIT)
+    category, output = Category.VULNERABILITIES, finding("nmap:http-title", severity="info")
+    await merge_harness.merge(category, merge_harness.job(category, output, minute=1, tool_id="nmap"))
     narrow = await scan(merge_harness, 2, ports=[22], scanned="22")
     full = await scan(merge_harness, 3, EXPOSED_GIT)
 

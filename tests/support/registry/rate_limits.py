@@ -53,7 +53,7 @@ async def create_batches(
 
 
 def keep_port_ranges_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let one `portprobe` job take all ports, so that it needs a large share as an nmap job does."""
+    """Let one `portprobe` job take all ports, so that it needs a large share."""
     for module in ("runlane.scanning.tools.workloads", "runlane.registry.jobs.port_jobs"):
         monkeypatch.setattr(f"{module}.PORTS_PER_JOB", 65_535)
 

@@ -8,8 +8,8 @@ from uuid import uuid4
 
 import orjson
 
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools import TOOLS
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,

@@ -2,11 +2,20 @@
 
 import json
 
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, parse_records
-from runlane.scanning.tools.adapters import ADAPTERS
-from runlane.scanning.tools.adapters.adapter import Command, PerBatch, PerJob, RawRecord, ToolContext, ToolJob
+from runlane.scanning.tools.adapters.adapter import (
+    Adapter,
+    Command,
+    PerBatch,
+    PerJob,
+    RawRecord,
+    ToolContext,
+    ToolJob,
+)
 from runlane.scanning.tools.adapters.options import ToolOptions
 
+ADAPTERS = {name: tool.runner for name, tool in TOOLS.items() if isinstance(tool.runner, Adapter)}
 APP_JOB = ToolJob(
     "j1",
     "app.lab.test",
@@ -20,6 +29,10 @@ APP_JOB = ToolJob(
 IPV6_JOB = ToolJob("j2", "::1", "::1", 8443, "https://[::1]:8443/", True, open_ports=(8443,))
 OWN_TEMPLATE = "id: own\ninfo: {name: Own, author: us, severity: low}\nhttp: [{path: ['{{BaseURL}}']}]"
 TOOL_CONTEXT = ToolContext("/private")
+
+
+def tools_of(category: Category) -> list[str]:
+    return [name for name, tool in TOOLS.items() if tool.category is category]
 
 
 def is_readable(category: Category, *raws: RawRecord) -> bool:

@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.local.doctor.programs import EXPECTATIONS
-from runlane.scanning.tools.adapters import ADAPTERS
+from runlane.scanning.catalog import PROBE_NAMES, TOOLSETS
 from tests.support.cli import run_cli
 from tests.support.scanner.fake_projectdiscovery import VERSION_LINES, install
 
@@ -24,18 +23,18 @@ def write_program(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
-def test_every_adapter_is_verified() -> None:
-    assert EXPECTATIONS.keys() == ADAPTERS.keys()
-
-
 @pytest.mark.slow
 def test_working_programs_pass_behind_an_unrelated_one_of_the_same_name(tmp_path: Path) -> None:
     install(tmp_path / "bin")
     write_program(tmp_path / "httpx", "from httpx import main")
+    working = {*TOOLS, *PROBE_NAMES} - {"noop"}
 
     assert verify("127.7.2.0/24", [tmp_path, tmp_path / "bin"]) == (
         0,
-        {**dict.fromkeys(TOOLS, "ok"), "nmap": "missing"},
+        {
+            **dict.fromkeys(TOOLSETS.keys() - {"probe", "container"}, "missing"),
+            **dict.fromkeys(working, "ok"),
+        },
     )
 
 
@@ -44,7 +43,8 @@ def test_program_that_exits_normally_without_results_fails(tmp_path: Path) -> No
     for name, line in {**VERSION_LINES, "nmap": "Nmap version 7.93"}.items():
         write_program(tmp_path / name, f"echo '{line}' >&2")
 
-    assert verify("127.7.3.0/24", [tmp_path]) == (10, dict.fromkeys(ADAPTERS, "failed"))
+    failed = dict.fromkeys((*TOOLS, "nmap", "nmapprobe", "nmapcheck"), "failed")
+    assert verify("127.7.3.0/24", [tmp_path], *TOOLS, "nmap") == (10, failed)
 
 
 @pytest.mark.slow

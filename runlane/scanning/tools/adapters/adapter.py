@@ -12,6 +12,7 @@ from typing import Final, Protocol, TypeAlias, cast
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import MalformedHost, normalize_host
 from runlane.core.json_values import JsonValue
+from runlane.scanning.tools import ProcessMode
 from runlane.scanning.tools.adapters.options import Schema, ToolOptions
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import MalformedPorts, parse_ports
@@ -222,6 +223,10 @@ class Adapter:
     """The virtual memory limit, or None for a program that reserves far more than it uses."""
     skip_reason: Callable[[ToolJob, ToolOptions], str | None] = lambda _job, _options: None
     """Returns why the program cannot scan a job within its options. The job is then skipped."""
+
+    @property
+    def process_mode(self) -> ProcessMode:
+        return ProcessMode.PER_JOB if isinstance(self.execution, PerJob) else ProcessMode.PER_BATCH
 
 
 class BadTarget(ValueError):

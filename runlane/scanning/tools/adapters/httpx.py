@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from runlane.scanning.tools import WEBSITE, Category, FanOut, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -175,4 +176,16 @@ ADAPTER: Final = Adapter(
     needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
+)
+
+TOOL: Final = Tool(
+    "httpx",
+    Category.HTTP_PROBE,
+    FanOut.SERVICES,
+    ADAPTER,
+    lab=WEBSITE,
+    timeout_s=60,
+    parallelism=10,
+    large_max_batch=50,
+    min_batch=25,
 )

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -132,4 +133,16 @@ ADAPTER: Final = Adapter(
     needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
+)
+
+TOOL: Final = Tool(
+    "katana",
+    Category.URL_DISCOVERY,
+    FanOut.WEB_SERVICES,
+    ADAPTER,
+    lab=LINKED_PAGE,
+    timeout_s=300,
+    parallelism=10,
+    large_max_batch=50,
+    min_batch=5,
 )

@@ -6,11 +6,11 @@ applies.
 Sample output: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.tools import OPEN_PORT, Category, FanOut, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -34,7 +34,11 @@ from runlane.scanning.tools.adapters.projectdiscovery import (
 )
 from runlane.scanning.tools.portlists import PROTOCOLS, format_ports
 from runlane.scanning.tools.records import Fields
-from runlane.scanning.tools.workloads import NAABU_TRIES, required_rate
+from runlane.scanning.tools.workloads import required_rate
+
+
+def _count_tries(config: Mapping[str, object]) -> int:
+    return ToolOptions(values=config).integer("retries", 2)
 
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, _context: ToolContext) -> Command:
@@ -42,15 +46,15 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, _context: ToolC
     addresses = sorted({require_address(job) for job in jobs})
     # The hosts share naabu's rate. It is raised if they would time out, up to the configured rate per host.
     rate = options.rate("rate", 1_000)
-    hosts = min(len(addresses), TOOLS["naabu"].parallelism)
-    rate = max(rate, hosts * min(rate, required_rate("naabu", options.values)))
+    hosts = min(len(addresses), TOOL.parallelism)
+    rate = max(rate, hosts * min(rate, required_rate(TOOL, options.values)))
     argv = (
         *("naabu", "-json", "-silent", "-no-color", "-disable-update-check"),
         *("-scan-type", "c", "-Pn", "-ip-version", "4,6"),
         *(() if options.rate_per_s else ("-verify",)),  # Verification bypasses naabu's rate limit.
         *("-port", format_ports(options.ports("ports"))),
         *("-rate", str(rate)),
-        *("-retries", str(options.integer("retries", NAABU_TRIES))),
+        *("-retries", str(_count_tries(options.values))),
     )
     return Command(argv, "".join(f"{address}\n" for address in addresses).encode())
 
@@ -97,4 +101,16 @@ ADAPTER: Final = Adapter(
     execution=PerBatch(build_command, require_address, partial(LineReader, parse_line, conclude)),
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
+)
+
+TOOL: Final = Tool(
+    "naabu",
+    Category.PORTS_SCANNER,
+    FanOut.HOSTS,
+    ADAPTER,
+    lab=OPEN_PORT,
+    timeout_s=300,
+    parallelism=10,
+    large_max_batch=50,
+    tries_per_port=_count_tries,
 )

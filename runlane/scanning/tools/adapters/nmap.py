@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from runlane.scanning.tools import OPEN_PORT, Category, Expectation, FanOut, RateControl, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -28,7 +29,10 @@ from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.scanning.tools.outcomes import JobReason, add_rejection
 from runlane.scanning.tools.portlists import MAX_PORT, format_ports
 from runlane.scanning.tools.records import MalformedRecord
-from runlane.scanning.tools.workloads import NMAP_HOST_S, NMAP_RETRIES
+
+_RETRIES: Final = 2
+"""Default retries for a port that does not respond."""
+_HOST_S: Final = 240
 
 _BANNER_PORTS: Final = format_ports(
     [port for port in range(1, MAX_PORT + 1) if port not in LISTEN_ONLY_PORTS]
@@ -74,8 +78,8 @@ def build_command(address: str, ports: str, options: ToolOptions, *arguments: st
     argv = (
         *("nmap", "-n", "-Pn", "-sT", "--unprivileged", "--no-stylesheet", "-oX", "-"),
         *("--stats-every", "5s", f"-T{options.integer('timing', 4)}"),
-        *("--max-retries", str(options.integer("retries", NMAP_RETRIES))),
-        *("--host-timeout", f"{options.integer('host_s', NMAP_HOST_S)}s"),
+        *("--max-retries", str(options.integer("retries", _RETRIES))),
+        *("--host-timeout", f"{options.integer('host_s', _HOST_S)}s"),
         *arguments,
         *(("-6",) if ":" in address else ()),
         *("-p", ports),
@@ -174,9 +178,42 @@ ADAPTER: Final = Adapter(
     silence_s=30,
 )
 
+TOOL: Final = Tool(
+    "nmap",
+    Category.PORTS_SCANNER,
+    FanOut.HOSTS,
+    ADAPTER,
+    lab=OPEN_PORT,
+    timeout_s=300,
+    parallelism=3,
+    max_batch=6,
+    large_max_batch=12,
+    tries_per_port=lambda config: 1 + ToolOptions(values=config).integer("retries", _RETRIES),
+    host_timeout_s=lambda config: ToolOptions(values=config).integer("host_s", _HOST_S),
+)
+
 VERSION_ADAPTER: Final = Adapter(
     programs=(PROGRAM,),
     schema={**TIMING_OPTIONS, "intensity": integer(0, 9)},
     execution=PerJob((detect_versions,)),
     skip_reason=lambda job, options: None if _allowed_ports(job, options) else "All open ports are excluded.",
+)
+
+VERSION_TOOL: Final = Tool(
+    "nmapprobe",
+    Category.PORTS_SCANNER,
+    FanOut.HOSTS,
+    VERSION_ADAPTER,
+    # The website refuses nmap's version probes, which have no Host header.
+    lab=Expectation(
+        "the port's protocol",
+        {"service": "smtp"},
+        target={"host": "mail.lab.test", "open_ports": [12525], "url": None},
+    ),
+    timeout_s=300,
+    parallelism=12,
+    min_batch=12,
+    large_max_batch=50,
+    rate_control=RateControl.UNSUPPORTED,  # Version probes ignore --max-rate.
+    needs_open_ports=True,
 )

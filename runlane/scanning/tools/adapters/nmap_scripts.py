@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, RateControl, Tool
 from runlane.scanning.tools.adapters import nmap
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
@@ -155,4 +156,19 @@ ADAPTER: Final = Adapter(
     schema={**nmap.TIMING_OPTIONS, "default_logins": FLAG, "exclude_paths": EXCLUDE_PATHS},
     execution=PerJob((run_scripts,)),
     skip_reason=_skip_reason,
+)
+
+TOOL: Final = Tool(
+    "nmapcheck",
+    Category.VULNERABILITIES,
+    FanOut.SERVICES,
+    ADAPTER,
+    lab=GIT_REPOSITORY,
+    timeout_s=300,
+    parallelism=12,
+    min_batch=12,
+    large_max_batch=50,
+    rate_control=RateControl.UNSUPPORTED,  # Scripts ignore --max-rate.
+    accepts=lambda spec, _config: spec["tls"] or spec["service"] in SERVICE_SCRIPTS,
+    confirms_passes=False,
 )

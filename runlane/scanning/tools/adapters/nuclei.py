@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import format_endpoint
+from runlane.scanning.tools import Category, Expectation, FanOut, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -329,4 +330,33 @@ ADAPTER: Final = Adapter(
     needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
+)
+
+_LAB_TEMPLATE: Final = """\
+id: runlane-verify
+info: {name: The lab's start page, author: runlane, severity: info}
+http:
+  - method: GET
+    path: ["{{RootURL}}/"]
+    matchers: [{type: word, words: [Small lab]}]
+"""
+
+TOOL: Final = Tool(
+    "nuclei",
+    Category.VULNERABILITIES,
+    FanOut.SERVICES,
+    ADAPTER,
+    lab=Expectation(
+        "the match of a test template",
+        {"check": "runlane-verify"},
+        {"templates": [_LAB_TEMPLATE], "community": "none", "intrusive": True},
+    ),
+    timeout_s=900,
+    parallelism=10,
+    large_max_batch=50,
+    min_batch=25,
+    # It would try dozens of TLS handshakes on an unknown service.
+    accepts=lambda spec, config: bool(spec["service"] or spec["tls"] or config.get("intrusive")),
+    web_context=("domain", "url"),
+    private_options=("templates",),
 )

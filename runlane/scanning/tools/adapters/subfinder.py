@@ -7,11 +7,13 @@ import secrets
 import string
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final, TypeAlias
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
+from runlane.scanning.tools import LAB_HOST, Category, Expectation, FanOut, RateControl, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -248,4 +250,21 @@ ADAPTER: Final = Adapter(
     needs_address=False,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
+)
+
+TOOL: Final = Tool(
+    "subfinder",
+    Category.SUBDOMAINS,
+    FanOut.TARGETS,
+    ADAPTER,
+    lab=Expectation(
+        "a name with dnsx (subfinder needs third parties, so it was not run)",
+        {"name": LAB_HOST},
+        runner=replace(ADAPTER, execution=PerJob((resolve_names,))),
+    ),
+    timeout_s=900,
+    parallelism=3,
+    max_batch=6,
+    large_max_batch=12,
+    rate_control=RateControl.PASSIVE,
 )

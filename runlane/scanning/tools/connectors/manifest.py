@@ -13,7 +13,7 @@ from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, fie
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.validation import StrictModel, to_invalid
-from runlane.scanning.tools import TOOLS, Category, FanOut, ProcessMode, Tool, Toolset
+from runlane.scanning.tools import Category, FanOut, Tool, Toolset
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
@@ -134,13 +134,6 @@ class Manifest(StrictModel):
     output: Output = Field(strict=False)
     limits: Limits = Field(default_factory=Limits)
 
-    @field_validator("slug")
-    @classmethod
-    def _check_slug(cls, slug: str) -> str:
-        if slug in TOOLS:
-            raise ValueError("A built-in tool has this name; choose another name for the connector")
-        return slug
-
     @field_validator("image")
     @classmethod
     def _check_image(cls, image: str) -> str:
@@ -192,10 +185,11 @@ class Manifest(StrictModel):
             name=self.slug,
             category=self.category,
             fans_out=self.fans_out,
+            runner=self.adapter(),
+            lab=None,
             timeout_s=self.limits.timeout_s,
             parallelism=self.limits.parallelism,
             toolset=Toolset.CONTAINER,
-            process_mode=ProcessMode.PER_JOB,
             max_batch=self.limits.max_batch,
             large_max_batch=self.limits.max_batch,
             version=self.version,

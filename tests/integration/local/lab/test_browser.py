@@ -18,10 +18,10 @@ import pytest
 from playwright.async_api import Error as BrowserError
 
 from runlane.core.errors import Unavailable
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import screenshot
 from runlane.scanning.probes.job import parse_job
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools import TOOLS
 from runlane.scanning.tools.adapters.chromium import PROGRAM
 from runlane.scanning.tools.browser import PATH_VARIABLE
 from runlane.scanning.tools.outcomes import Outcome

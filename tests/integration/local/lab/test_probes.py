@@ -21,7 +21,8 @@ from runlane.local.lab.manifest import (
     web_key,
 )
 from runlane.local.lab.server import Lab
-from runlane.scanning.tools import TOOLS, parse_records
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import parse_records
 from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, UrlRecord
 from runlane.scanning.worker.children import ChildSpec, Launcher
 

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 
 from runlane.local.lab.server import Lab
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools import TOOLS, Category, parse_records
-from runlane.scanning.tools.adapters import ADAPTERS
+from runlane.scanning.tools import Category, parse_records
 from runlane.scanning.tools.adapters.adapter import PerJob
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import PortRecord
@@ -25,6 +25,7 @@ from runlane.scanning.worker.confinement import marked_processes
 from runlane.scanning.worker.program_batches import PerJobBatch
 from runlane.scanning.worker.programs import ProgramHost, ProgramRunner
 from runlane.scanning.worker.tool_detection import detect_tools
+from tests.support.scanner.program_jobs import ADAPTERS
 from tests.support.waiting import until
 
 NETWORK = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}"

@@ -191,6 +191,8 @@ async def test_saving_is_idempotent_and_rejects_conflicts(pool: Pool, workspace_
         await add(pool, workspace_id, fans_out="hosts")
     with pytest.raises(Conflict) as taken:
         await add(pool, workspace_id, slug="common")
+    with pytest.raises(Conflict, match="built-in tool"):
+        await add(pool, workspace_id, slug="nmap")
 
     assert (kind.value.code, taken.value.code) == ("connector.changed_kind", "connector.taken")
     assert await pool.fetchval("SELECT count(*) FROM connectors") == 2

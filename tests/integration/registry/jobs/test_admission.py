@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.inventory.assets import ensure_primary_assets
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import admission
@@ -99,15 +100,9 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     await pool.execute(MANY_TARGETS, workspace_id, run_id)
     await pool.execute("ANALYZE targets, run_targets")
 
-    query_plan = await plan(
-        pool,
-        admission._SUBJECTS[FanOut.TARGETS],
-        run_id,
-        datetime.now(UTC),
-        admission._START_CURSOR,
-        1000,
-        None,
-    )
+    page = {"scope_as_of": datetime.now(UTC), "after": admission._START_CURSOR, "chunk_size": 1000}
+    statement = to_sql(admission._SUBJECTS[FanOut.TARGETS], run_id=run_id, host=None, **page)
+    query_plan = await plan(pool, *statement)
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", query_plan), query_plan
     assert not re.search(r"Sort|Hash|Seq Scan", query_plan), query_plan

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 
 

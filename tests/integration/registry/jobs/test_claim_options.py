@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimResult
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 

@@ -5,25 +5,47 @@ from uuid import UUID
 
 import pytest
 
+from runlane.bridge.bus.audit import AuditContext
+from runlane.core.errors import Invalid
 from runlane.db.connection import Record
 from runlane.inventory import ports as port_merge
 from runlane.inventory.queries import InventoryFilter
-from runlane.registry.definitions.model import parse_definition
+from runlane.registry.definitions.connectors import NewConnector, save_connector
+from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission, port_jobs
+from runlane.registry.runs.rescans import plan_rescan, plan_retest
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import build_report
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
+from runlane.scanning.tools.connectors import read_manifest
 from runlane.scanning.tools.portlists import parse_ports
+from runlane.scanning.tools.workloads import scans_port_list
 from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.rate_limits import set_rate
+from tests.support.scanner.manifests import MANIFEST
+from tests.support.scanner.program_jobs import tools_of
+from tests.support.scanner.scan_records import finding
 
 pytestmark = pytest.mark.integration
 
+PORT_SCANNERS = [name for name, tool in TOOLS.items() if scans_port_list(tool)]
+HTTP_PROBES = tools_of(Category.HTTP_PROBE)
 ADDRESS = "127.7.0.3"
 WEB = {"address": ADDRESS, "port": 443, "protocol": "tcp", "service": "http", "tls": True}
 SERVICES = """
 SELECT a.value, s.* FROM asset_services s JOIN assets a ON a.id = s.asset_id
 WHERE s.workspace_id = $1 AND s.closed_at IS NULL ORDER BY 1, s.port
 """
+
+
+@pytest.fixture(params=[*PORT_SCANNERS, "connector"])
+async def scanner(request: pytest.FixtureRequest, merge_harness: MergeHarness) -> str:
+    if request.param != "connector":
+        return str(request.param)
+    connector = NewConnector(merge_harness.workspace_id, read_manifest(MANIFEST))
+    async with merge_harness.pool.acquire() as conn, conn.transaction():
+        return (await save_connector(conn, connector, AuditContext())).slug
 
 
 async def admit(site: MergeHarness, step: str) -> list[Record]:
@@ -35,14 +57,13 @@ async def admit(site: MergeHarness, step: str) -> list[Record]:
     return [job for job in jobs if job["spec"]["address"]]
 
 
-async def start(site: MergeHarness, **config: object) -> list[Record]:
+async def start(site: MergeHarness, scanner: str = "portprobe", **config: object) -> list[Record]:
     """Start a run over all targets, and return its port scans of known addresses."""
-    later = {tool: {"run": tool, "needs": ["ports"]} for tool in ("webprobe", "httpx", "netcheck")}
-    definition = parse_definition(
-        {"name": "t", "jobs": {"ports": {"run": "portprobe", "config": config}, **later}}
-    )
+    later = {tool: {"run": tool, "needs": ["ports"]} for tool in (*HTTP_PROBES, "netcheck")}
+    document = {"name": "t", "jobs": {"ports": {"run": scanner, "config": config}, **later}}
     targets = [row[0] for row in await site.rows("SELECT id FROM targets WHERE workspace_id = $1")]
     async with site.pool.acquire() as conn, conn.transaction():
+        definition = await read_definition(conn, site.workspace_id, document)
         site.run_id = (await start_run(conn, StartRun(site.workspace_id, definition, targets, "t"))).run_id
     return await admit(site, "ports")
 
@@ -61,7 +82,7 @@ async def add_domain(site: MergeHarness, domain: str) -> UUID:
 
 
 async def test_names_of_one_address_share_its_scan(
-    merge_harness: MergeHarness, monkeypatch: pytest.MonkeyPatch
+    merge_harness: MergeHarness, scanner: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "CHUNK_SIZE", 4)
     for number in range(9):
@@ -69,7 +90,7 @@ async def test_names_of_one_address_share_its_scan(
     await add_domain(merge_harness, "other.test")
     await merge_harness.add_asset("apart.other.test", "127.7.0.4")
 
-    shared, _ = await start(merge_harness)
+    shared, _ = await start(merge_harness, scanner)
     await finish(merge_harness, shared, WEB)
 
     assert len(await merge_harness.rows(SERVICES)) == len(await admit(merge_harness, "webprobe")) == 11
@@ -177,11 +198,60 @@ async def test_sharing_is_bounded(merge_harness: MergeHarness, monkeypatch: pyte
         await finish(merge_harness, first, WEB, WEB | {"port": 444})
 
 
-async def test_large_range_is_split_into_jobs_that_run_apart(merge_harness: MergeHarness) -> None:
-    jobs = await start(merge_harness, ports="1-65535")
+async def test_large_range_is_split_into_jobs_that_run_apart(
+    merge_harness: MergeHarness, scanner: str
+) -> None:
+    jobs = await start(merge_harness, scanner, ports="1-65535")
 
     assert [job["isolated"] for job in jobs] == [True] * 16
     assert [port for job in jobs for port in parse_ports(job["spec"]["ports"])] == list(range(1, 65_536))
+
+
+async def test_rescan_covers_the_ports_that_earlier_scans_found(
+    merge_harness: MergeHarness, scanner: str
+) -> None:
+    site = merge_harness
+    for minute, port in enumerate((8450, 80)):
+        *_, job = await start(site, scanner, ports=str(port))
+        await finish(site, job, WEB | {"port": port}, minute=minute)
+
+    async with site.pool.acquire() as conn:
+        rescan = await plan_rescan(conn, site.workspace_id, site.asset_id)
+
+    (step,) = (each for each in rescan.definition.steps if each.step_id == "ports")
+    assert (step.tool_name, step.config["ports"]) == (scanner, "80,8450")
+
+
+@pytest.mark.parametrize("tool", PORT_SCANNERS)
+async def test_rate_limit_that_is_too_low_for_one_part_is_refused(
+    merge_harness: MergeHarness, tool: str
+) -> None:
+    await set_rate(merge_harness.pool, merge_harness.workspace_id, 10)
+    with pytest.raises(Invalid, match="too low"):
+        await start(merge_harness, tool, ports="1-65535")
+
+    await merge_harness.pool.execute("UPDATE rates SET per_second = 100")
+    assert len(await start(merge_harness, tool, ports="1-65535")) == 16
+
+
+@pytest.mark.parametrize(
+    ("reporter", "tool"),
+    [*((name, name) for name in tools_of(Category.VULNERABILITIES)), ("nmap", "nmapcheck")],
+)
+async def test_retest_finds_the_port_and_then_repeats_the_check(
+    merge_harness: MergeHarness, reporter: str, tool: str
+) -> None:
+    site, category = merge_harness, Category.VULNERABILITIES
+    await start(site, tool)
+    await site.merge(category, site.job(category, finding(), tool_id=reporter))
+    (row,) = await site.rows("SELECT id FROM vulnerabilities WHERE workspace_id = $1")
+
+    async with site.pool.acquire() as conn:
+        *before, check = (await plan_retest(conn, site.workspace_id, row["id"])).definition.steps
+
+    assert check.tool_id == tool
+    needed = [] if TOOLS[tool].names_only else ["portprobe", "webprobe"]
+    assert [step.tool_id for step in before if step.tool_id != "dnsprobe"] == needed
 
 
 @pytest.mark.breaks_invariants  # Jobs are completed without an attempt.
@@ -212,7 +282,7 @@ async def test_later_steps_use_the_identified_protocol(merge_harness: MergeHarne
     unidentified = [WEB | {"port": port, "service": None} for port in (3, 3003)]
     await finish(merge_harness, job, redis, *unidentified, WEB)
 
-    for tool in ("webprobe", "httpx"):
+    for tool in HTTP_PROBES:
         assert {job["spec"]["port"] for job in await admit(merge_harness, tool)} == {2, 443, 3003}
     specs = {job["spec"]["port"]: job["spec"] for job in await admit(merge_harness, "netcheck")}
     assert (specs[1]["service"], specs[1]["products"]) == ("redis", ["Redis"])

@@ -10,6 +10,7 @@ import pytest_asyncio
 
 from runlane.core.config import FINALIZE_JOBS
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.automation import firings, triggers
 from runlane.registry.definitions.model import parse_definition
@@ -241,7 +242,10 @@ async def test_pending_triggers_and_unprepared_targets_are_found_by_index(
 
     called = await plan(pool, triggers._CREATE_COMMANDS)
     unprepared = await plan(pool, f"SELECT {admission.is_unprepared_sql('$1::uuid')}", many_finished)
-    claimed_jobs = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000, admission.CHUNK_ASSETS)
+    chunk = to_sql(
+        admission._PREPARE_CHUNK, run_id=many_finished, chunk_size=1_000, max_assets=admission.CHUNK_ASSETS
+    )
+    claimed_jobs = await plan(pool, *chunk)
 
     assert "pending_triggers_by_definition" in called
     assert "Seq Scan on pending_triggers" not in called

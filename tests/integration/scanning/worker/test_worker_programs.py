@@ -14,7 +14,8 @@ from uuid import UUID
 
 import pytest
 
-from runlane.registry.definitions.model import BUILTIN, Definition, parse_definition
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.enrollment import JoinFailed

@@ -43,8 +43,8 @@ async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) 
 
     assert await full_deployment.statuses(run_id) == {"completed": 30}
     assert await full_deployment.attempts(run_id) == {"completed": 30}
-    assert await full_deployment.pool.fetchval("SELECT array_agg(DISTINCT argv[1]) FROM job_attempts") == [
-        "runlane.scanning.probes.noop"
+    assert await full_deployment.pool.fetchval("SELECT array_agg(DISTINCT argv[2]) FROM job_attempts") == [
+        "noop"
     ]
 
 

@@ -47,9 +47,9 @@ def test_every_credential_flag_is_masked(word: str) -> None:
 def test_long_probe_option_is_replaced_by_its_size() -> None:
     options = {"ports": "80", "wordlist": ["word"] * 1_000}
 
-    module, line = ProbeArgv("dnsprobe", options).build(ClaimedJob("j", 2, {"host": "lab.test"}))
+    *command, line = ProbeArgv("dnsprobe", options).build(ClaimedJob("j", 2, {"host": "lab.test"}))
 
-    assert module == "runlane.scanning.probes.dnsprobe"
+    assert command == ["runlane.scanning.probes", "dnsprobe"]
     assert line == (
         '{"job":"j","target":{"host":"lab.test"},'
         '"options":{"attempt":2,"ports":"80","wordlist":"[7001 bytes]"}}'

@@ -18,7 +18,7 @@ from runlane.cli.commands import processes
 from runlane.cli.packages import PACKAGES
 from runlane.cli.platform import SERVER_ONLY_VARIABLES
 from runlane.local.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
-from runlane.scanning.tools.adapters import PROGRAMS
+from runlane.scanning.catalog import PROGRAMS
 from runlane.settings import Settings, variable
 from tests.support.paths import ROOT
 

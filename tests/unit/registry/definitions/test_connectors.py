@@ -57,7 +57,7 @@ def test_manifest_defines_a_tool_and_round_trips() -> None:
 
     tool = manifest.tool()
 
-    assert (tool.name, tool.toolset, tool.process_mode) == (
+    assert (tool.name, tool.toolset, tool.runner.process_mode) == (
         "nmap-image",
         Toolset.CONTAINER,
         ProcessMode.PER_JOB,
@@ -170,7 +170,6 @@ def test_batch_that_could_take_days_is_refused() -> None:
 @pytest.mark.parametrize(
     ("change", "path"),
     [
-        ({"slug": "nmap"}, "slug"),
         ({"slug": "Echo"}, "slug"),
         ({"slug": "echo\n"}, "slug"),
         ({"digest": "sha256:12"}, "digest"),

@@ -3,14 +3,14 @@
 import pytest
 
 from runlane.core.errors import Invalid
+from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import (
-    BUILTIN,
     MAX_OPTIONS_BYTES,
     MAX_SOURCE_BYTES,
     connector_slugs,
     parse_definition,
 )
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 
 
 def definition_errors(source: bytes | str | dict[str, object]) -> dict[str, str]:

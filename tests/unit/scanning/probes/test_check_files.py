@@ -16,7 +16,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.scan_request import parse_request
 from runlane.core.documents import load_document
 from runlane.core.errors import Invalid
-from runlane.registry.definitions.model import BUILTIN
+from runlane.registry.definitions.builtin import BUILTIN
 from runlane.scanning.probes import netcheck, udpcheck, webcheck
 from runlane.scanning.probes.job import BadInput, EgressDenied, RunJob
 from runlane.scanning.tools.checks import CATALOG, builtin_checks, find_equivalent, select_checks

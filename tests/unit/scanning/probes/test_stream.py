@@ -11,14 +11,13 @@ from typing import Any
 
 import pytest
 
-from runlane.scanning.probes import programs
-from runlane.scanning.tools import TOOLS, Toolset
+from runlane.scanning.catalog import PROBE_NAMES, TOOLS
 
 FAULTY_PROBE = """
 import asyncio, sys
 from runlane.scanning.probes.job import ProbeResult, EgressDenied
 from runlane.scanning.probes.stream import serve_stream
-from runlane.scanning.tools import TOOLS
+from runlane.scanning.catalog import TOOLS
 
 async def run_job(job, emit):
     match job.target.host:
@@ -85,7 +84,7 @@ async def started(*arguments: str) -> AsyncIterator[Stream]:
 
 
 def noop() -> Any:
-    return started("-m", "runlane.scanning.probes.noop")
+    return started("-m", "runlane.scanning.probes", "noop")
 
 
 def faulty() -> Any:
@@ -96,13 +95,9 @@ def job(job_id: str, host: str = "x", **options: Any) -> dict[str, object]:
     return {"job": job_id, "target": {"host": host}, "options": options}
 
 
-def test_every_probe_tool_has_an_implementation() -> None:
-    assert set(programs.PROBES) == {tool.name for tool in TOOLS.values() if tool.toolset is Toolset.PROBE}
-
-
-@pytest.mark.parametrize("tool", sorted(programs.PROBES))
+@pytest.mark.parametrize("tool", PROBE_NAMES)
 async def test_probe_runs_as_a_module_until_input_ends(tool: str) -> None:
-    async with started("-W", "error", "-m", f"runlane.scanning.probes.{tool}") as stream:
+    async with started("-W", "error", "-m", "runlane.scanning.probes", tool) as stream:
         stream.send({"job": "a", "target": {}, "options": {}})
         messages, errors = await stream.finish()
 
@@ -274,7 +269,7 @@ async def test_job_finishes_without_waiting_for_more_input() -> None:
 async def test_probe_exits_when_its_output_is_closed() -> None:
     read_end, write_end = os.pipe()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.scanning.probes.noop"),
+        *(sys.executable, "-m", "runlane.scanning.probes", "noop"),
         stdin=asyncio.subprocess.PIPE,
         stdout=write_end,
         stderr=asyncio.subprocess.PIPE,
@@ -302,7 +297,7 @@ def test_jobs_may_come_from_a_file(tmp_path: Path) -> None:
     async def scenario() -> bytes:
         with jobs.open() as file:
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "runlane.scanning.probes.noop"),
+                *(sys.executable, "-m", "runlane.scanning.probes", "noop"),
                 stdin=file,
                 stdout=asyncio.subprocess.PIPE,
             )

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -10,26 +11,25 @@ from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
 from runlane.registry.definitions.model import parse_definition
+from runlane.scanning.catalog import PROGRAMS, TOOLS, config_errors
 from runlane.scanning.protocol import ClaimedJob
-from runlane.scanning.tools import TOOLS, ProcessMode, RateControl
-from runlane.scanning.tools.adapters import ADAPTERS, config_errors, naabu
-from runlane.scanning.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
+from runlane.scanning.tools import RateControl
+from runlane.scanning.tools.adapters import naabu
+from runlane.scanning.tools.adapters.adapter import BadTarget, ToolJob, read_job
 from runlane.scanning.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
 from runlane.scanning.tools.outcomes import Outcome
+from runlane.scanning.tools.workloads import PORTS_PER_JOB
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
+from runlane.scanning.worker.worker import _candidate_toolsets
 from runlane.settings import Settings
-from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, OWN_TEMPLATE, TOOL_CONTEXT, first_command
-
-
-def test_every_external_tool_has_an_adapter_for_its_process_mode() -> None:
-    modes = {
-        name: tool.process_mode for name, tool in TOOLS.items() if tool.process_mode is not ProcessMode.STREAM
-    }
-
-    assert set(modes) == set(ADAPTERS)
-    assert {name for name, mode in modes.items() if mode is ProcessMode.PER_JOB} == {
-        name for name, adapter in ADAPTERS.items() if isinstance(adapter.execution, PerJob)
-    }
+from tests.support.scanner.program_jobs import (
+    ADAPTERS,
+    APP_JOB,
+    IPV6_JOB,
+    OWN_TEMPLATE,
+    TOOL_CONTEXT,
+    first_command,
+)
 
 
 @pytest.mark.parametrize("name", sorted(ADAPTERS))
@@ -200,13 +200,14 @@ def test_program_without_progress_output_may_stay_silent(name: str) -> None:
 
 
 @pytest.mark.parametrize("hosts", [1, 10])
-def test_naabu_rate_lets_a_batch_scan_all_ports_in_time(hosts: int) -> None:
+def test_naabu_rate_lets_a_batch_scan_its_largest_jobs_in_time(hosts: int) -> None:
     jobs = [ToolJob("job", "a.test", f"192.0.2.{number}") for number in range(hosts)]
+    config = {"ports": f"1-{PORTS_PER_JOB}", "retries": 10, "rate": 200}
 
-    argv = naabu.build_command(jobs, read_options({"ports": PORTS}, {"ports": "1-65535"}), TOOL_CONTEXT).argv
+    argv = naabu.build_command(jobs, read_options(naabu.ADAPTER.schema, config), TOOL_CONTEXT).argv
 
     rate = int(argv[argv.index("-rate") + 1])
-    assert hosts * 65_535 * 2 / TOOLS["naabu"].timeout_s < rate <= hosts * 1_000
+    assert hosts * PORTS_PER_JOB * 10 / TOOLS["naabu"].timeout_s < rate <= hosts * 200
 
 
 def test_invalid_screenshot_options_are_rejected() -> None:
@@ -221,9 +222,10 @@ def test_throttled_tool_passes_the_rate_limit_to_its_program(name: str) -> None:
 
 
 def test_workers_offer_every_tool_with_its_slots_by_default() -> None:
-    slots = Settings.model_construct().worker_slots
+    slots = _candidate_toolsets(Mock(toolsets=Settings.model_construct().worker_slots), None)
 
-    assert [name for name, tool in TOOLS.items() if slots.get(tool.toolset) != tool.slots] == []
+    assert [name for name, tool in TOOLS.items() if tool.toolset not in slots] == []
+    assert [name for name in PROGRAMS if slots[TOOLS[name].toolset] != TOOLS[name].slots] == []
 
 
 @pytest.mark.parametrize("name", ["katana", "nuclei"])

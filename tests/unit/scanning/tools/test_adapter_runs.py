@@ -13,9 +13,8 @@ from uuid import uuid4
 import pytest
 import pytest_asyncio
 
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools import TOOLS
-from runlane.scanning.tools.adapters import ADAPTERS
 from runlane.scanning.tools.outcomes import JobReason, Outcome
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher
@@ -26,7 +25,7 @@ from tests.support.ports import free_port
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http
 from tests.support.scanner.program_batches import run
-from tests.support.scanner.program_jobs import OWN_TEMPLATE
+from tests.support.scanner.program_jobs import ADAPTERS, OWN_TEMPLATE
 from tests.support.servers.daemons import require_program, run_nsd
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from runlane.core.secret_refs import find_secret_names, resolve_references
-from runlane.scanning.tools.adapters import config_errors, subfinder
+from runlane.scanning.catalog import config_errors
+from runlane.scanning.tools.adapters import subfinder
 from runlane.scanning.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, provider_file, read_options
 from runlane.scanning.tools.outcomes import Outcome

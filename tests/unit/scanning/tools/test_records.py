@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from runlane.scanning.tools import RECORD_PARSERS, TOOLS, Category, MalformedRecord, parse_records, records
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import RECORD_PARSERS, Category, MalformedRecord, parse_records, records
 from runlane.scanning.tools.records import digest
 
 FINDING: dict[str, Any] = {

@@ -11,8 +11,9 @@ from uuid import uuid4
 import pytest
 import structlog.testing
 
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, ClaimedJob
-from runlane.scanning.tools import TOOLS, Tool
+from runlane.scanning.tools import Tool
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker import children
 from runlane.scanning.worker.batch import BatchSpec, ProbeBatch
@@ -154,7 +155,7 @@ async def test_result_records_command_line(launcher: Launcher) -> None:
     (result,) = await run(launcher, spec(1, {"sleep_ms": 1}))
 
     line = '{"job":"j0","target":{"host":"h","kind":"host"},"options":{"attempt":1,"sleep_ms":1}}'
-    assert result.argv == ("runlane.scanning.probes.noop", line)
+    assert result.argv == ("runlane.scanning.probes", "noop", line)
 
 
 async def test_no_process_is_left_when_the_batch_ends(launcher: Launcher) -> None:
