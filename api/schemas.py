@@ -3,7 +3,6 @@
 from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, Self, TypeVar
-from uuid import UUID
 
 from fastapi import Query
 from pydantic import (
@@ -147,11 +146,7 @@ DefinitionSource = Annotated[
         examples=["domain_discovery"],
     ),
 ]
-TargetIds = Annotated[list[UUID], Field(max_length=1000, description="Ids of existing targets.")]
 TagName = Annotated[Printable, StringConstraints(max_length=64)]
-TagNames = Annotated[
-    list[TagName], Field(max_length=20, description="Select targets with any of these tags.")
-]
 StepOptions = Annotated[
     dict[str, dict[str, object]],
     AfterValidator(_validate_storable),

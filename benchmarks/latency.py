@@ -21,7 +21,7 @@ ENDLESS = {"*": {"sleep_ms": 600_000}}
 async def time_run(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> tuple[float, float]:
     """Run one job, and return the milliseconds until its claim from the request and from its insertion."""
     sent = datetime.now(UTC)
-    response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
+    response = await http.post("/v1/runs", json={**BODY, "scope": {"targets": [str(target_id)]}})
     await asyncio.sleep(QUIET_S)
     created, claimed = await _claimed(pool, UUID(response.raise_for_status().json()["run_id"]))
     return 1000 * (claimed - sent).total_seconds(), 1000 * (claimed - created).total_seconds()

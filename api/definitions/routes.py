@@ -1,44 +1,49 @@
 """Routes for scan definitions."""
 
-from typing import Annotated
+from dataclasses import replace
+from typing import Annotated, Any, TypeVar, cast
 from uuid import UUID
 
 from fastapi import Path
 
 from api.definitions.schemas import DefinitionVersion, NewDefinition, SavedDefinition
-from api.dependencies import Paging, ReadRuns, WriteRuns
+from api.dependencies import Access, Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
+from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
+from runlane.registry.definitions.service import DefinitionRow, DefinitionVersionRow
 
 router = create_router("definitions")
 
+RowT = TypeVar("RowT", DefinitionRow, DefinitionVersionRow)
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
-@router.put("/definitions", responses=problems(Conflict))
+@router.put("/definitions", responses=problems(NotFound, Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
     """Save a scan definition. If the name is in use, this saves a new version."""
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
-    return SavedDefinition.model_validate(row)
+    return SavedDefinition.model_validate(await _name_scopes(access, row))
 
 
 @router.get("/definitions")
 async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
     """List saved scan definitions. Sort by `created_at` or `name`."""
     page = await definition_service.list_definitions(access.conn, access.workspace_id, query.page)
-    return PageOf[SavedDefinition].model_validate(page)
+    items = [await _name_scopes(access, row) for row in page.items]
+    return PageOf[SavedDefinition].model_validate(replace(page, items=items))
 
 
 @router.get("/definitions/{definition_id}", responses=problems(NotFound))
 async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
     """Get the latest version of a saved scan definition."""
     row = await definition_service.get_definition(access.conn, access.workspace_id, definition_id)
-    return SavedDefinition.model_validate(row)
+    return SavedDefinition.model_validate(await _name_scopes(access, row))
 
 
 @router.get("/definitions/{definition_id}/versions", responses=problems(NotFound))
@@ -47,7 +52,8 @@ async def list_definition_versions(
 ) -> PageOf[DefinitionVersion]:
     """List the last 100 versions of a scan definition, newest first. Sort by `version`."""
     page = await definition_service.list_versions(access.conn, access.workspace_id, definition_id, query.page)
-    return PageOf[DefinitionVersion].model_validate(page)
+    items = [await _name_scopes(access, row) for row in page.items]
+    return PageOf[DefinitionVersion].model_validate(replace(page, items=items))
 
 
 @router.delete("/definitions/{definition_id}", responses=problems(NotFound))
@@ -57,4 +63,13 @@ async def delete_definition(
     """Delete a saved scan definition. Runs that have already started from it continue."""
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
-    return SavedDefinition.model_validate(row)
+    return SavedDefinition.model_validate(await _name_scopes(access, row))
+
+
+async def _name_scopes(access: Access, row: RowT) -> RowT:
+    """Replace the stored IDs in the scopes of a definition's triggers with names."""
+    for trigger in cast("list[Any]", row.body.get("on", [])):
+        if isinstance(trigger, dict) and "scope" in trigger:
+            named = await name_scope(access.conn, access.workspace_id, Scope(**trigger["scope"]))
+            trigger["scope"] = named.as_json()
+    return row

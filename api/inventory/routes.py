@@ -10,6 +10,7 @@ from api.dependencies import Access, AppResources, Paging, ReadInventory, WriteI
 from api.inventory.schemas import (
     BulkTriageRequest,
     DeletedHost,
+    EntryQuery,
     Finding,
     FindingActivity,
     FindingDetail,
@@ -18,7 +19,6 @@ from api.inventory.schemas import (
     FindingQuery,
     Host,
     InventoryQuery,
-    ScopeQuery,
     Screenshot,
     Service,
     ServiceDetail,
@@ -192,7 +192,7 @@ async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> 
 
 @router.get("/screenshots", responses=problems(NotFound))
 async def list_screenshots(
-    access: ReadInventory, query: Annotated[ScopeQuery, Query()]
+    access: ReadInventory, query: Annotated[EntryQuery, Query()]
 ) -> PageOf[Screenshot]:
     """List screenshots of web services. Sort by `created_at` or `observed_at`."""
     page = await queries.list_screenshots(access.conn, access.workspace_id, query.filters, query.page)

@@ -10,9 +10,8 @@ from uuid import UUID
 from pydantic import AfterValidator, BeforeValidator, Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
-from api.schemas import Printable, RequestModel, ResponseModel
+from api.schemas import Printable, RequestModel, ResponseModel, ScopeParams
 from runlane.core.errors import Invalid
-from runlane.core.hosts import normalize_host
 from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
 from runlane.knowledge.queries import SubjectRow
@@ -286,16 +285,11 @@ class Screenshot(ResponseModel):
     observed_at: datetime
 
 
-class ScopeFilters(RequestModel):
+class EntryFilters(ScopeParams):
     """The filters that every inventory list accepts."""
 
-    target: UUID | None = Field(None, description="Filter by target ID.")
-    project: SearchText | None = Field(None, description="Filter by project name or ID.")
     host_id: UUID | None = Field(None, description="Filter by host ID.")
     run: UUID | None = Field(None, description="Filter by the ID of a run that saw the entry.")
-    host: Annotated[SearchText, AfterValidator(normalize_host)] | None = Field(
-        None, description="Filter by host name or address."
-    )
     port: Annotated[list[Annotated[int, Field(ge=1, le=65_535)]], _COMMAS] = Field(
         [], max_length=100, description="Filter by port. May be repeated."
     )
@@ -307,11 +301,9 @@ class ScopeFilters(RequestModel):
     @property
     def filters(self) -> InventoryFilter:
         return InventoryFilter(
-            self.target,
+            self.scope,
             self.host_id,
             self.run,
-            project=self.project,
-            host=self.host,
             port=self.port,
             product=self.product,
             technology=self.technology,
@@ -320,11 +312,11 @@ class ScopeFilters(RequestModel):
         )
 
 
-class ScopeQuery(ScopeFilters, PageQuery):
+class EntryQuery(EntryFilters, PageQuery):
     """A page of an inventory list."""
 
 
-class InventoryQuery(ScopeQuery):
+class InventoryQuery(EntryQuery):
     """Filters for hosts, services and URLs."""
 
     gone: bool = Field(
@@ -336,7 +328,7 @@ class InventoryQuery(ScopeQuery):
         return replace(super().filters, include_gone=self.gone or self.run is not None)
 
 
-class FindingFilters(ScopeFilters):
+class FindingFilters(EntryFilters):
     """Filters for findings. Lists may be comma-separated or repeated."""
 
     severity: Annotated[list[Severity], _COMMAS] = Field([], max_length=5, description="Filter by severity.")

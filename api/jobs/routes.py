@@ -68,7 +68,7 @@ JobId = Annotated[UUID, Path(description="The job's id.")]
 OperationId = Annotated[UUID, Path(description="The operation's id.")]
 
 
-@router.get("/jobs")
+@router.get("/jobs", responses=problems(NotFound))
 async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
     """List jobs. Sort by `created_at`, `due_at` or `priority`."""
     page = await queries.list_jobs(access.conn, access.workspace_id, query.filters, query.page)
@@ -84,7 +84,7 @@ async def cancel_jobs(
     The `Location` header has a URL to poll for progress.
     """
     conn = access.conn
-    filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
+    filters = CancelFilter(body.run, body.step, body.tool, body.scope, body.status)
 
     async def begin() -> StoredResponse:
         row = await bulk.begin_cancel(conn, access.workspace_id, filters, access.audit_context(body.reason))

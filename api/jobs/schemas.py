@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
-from api.schemas import ReasonRequest, ResponseModel, StepName, ToolId
+from api.schemas import ReasonRequest, ResponseModel, ScopeField, ScopeParams, StepName, ToolId
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
@@ -181,7 +181,7 @@ class CancelJobs(ReasonRequest):
     run: UUID | None = Field(default=None, description="Only jobs of this run.")
     step: StepName | None = Field(default=None, description="Only jobs of this step.")
     tool: ToolId | None = Field(default=None, description="Only jobs of this tool.")
-    target: UUID | None = Field(default=None, description="Only jobs of this target.")
+    scope: ScopeField
     status: Literal[JobStatus.PENDING, JobStatus.IN_PROGRESS] | None = None
 
 
@@ -204,7 +204,7 @@ class Operation(ResponseModel):
 
     id: UUID
     action: str
-    filter: dict[str, str]
+    filter: dict[str, object]
     reason: str | None
     created_by: str | None
     as_of: datetime = Field(description="Jobs created after this time are not affected.")
@@ -214,7 +214,7 @@ class Operation(ResponseModel):
     finished_at: datetime | None
 
 
-class JobQuery(PageQuery):
+class JobQuery(ScopeParams, PageQuery):
     """Filters for listing jobs."""
 
     run: UUID | None = Field(None, description="Only jobs of this run.")
@@ -239,6 +239,7 @@ class JobQuery(PageQuery):
             self.worker,
             self.host_id,
             self.category,
+            self.scope,
         )
 
 

@@ -43,11 +43,9 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
         "Content-Security-Policy": "sandbox",
     }
     body = await run_in_thread(access.workspace_id, lambda: render(report, query.format))
-    subject = (
-        names.target_subject(query.target) if query.target else names.workspace_subject(access.workspace_id)
-    )
-    subject = names.run_subject(query.run) if query.run else subject
-    entry = AuditEntry(AuditAction.REPORT_EXPORT, access.workspace_id, subject, None, value=query.format)
+    subject = names.run_subject(query.run) if query.run else names.workspace_subject(access.workspace_id)
+    value = f"{query.format} of {query.scope}"[:200] if query.scope else query.format
+    entry = AuditEntry(AuditAction.REPORT_EXPORT, access.workspace_id, subject, None, value=value)
     await record_audit(access.conn, access.audit_context(None), entry)
     return Response(body, media_type=MEDIA_TYPES[query.format], headers=headers)
 

@@ -52,7 +52,7 @@ RunId = Annotated[UUID, Path(description="The run's id.")]
 StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", description="The step's id.")]
 
 
-@router.get("/runs")
+@router.get("/runs", responses=problems(NotFound))
 async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
     """List runs. Sort by `created_at`, `name`, `status` or `started_by`."""
     page = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)

@@ -14,10 +14,10 @@ from api.schemas import (
     ReasonRequest,
     RequestModel,
     ResponseModel,
+    ScopeField,
+    ScopeParams,
     StepName,
     StepOptions,
-    TagNames,
-    TargetIds,
     Timestamp,
 )
 from runlane.core.rate import MAX_RATE
@@ -27,15 +27,10 @@ from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.queries import RunFilter
 
 
-class NewRun(RequestModel):
-    """A request to start a run. Select what to scan with `targets`, `groups` or `tags`.
-
-    Groups and tags are resolved to targets when the run starts.
-    """
+class RunOptions(RequestModel):
+    """How a run scans its scope."""
 
     definition: DefinitionSource
-    targets: TargetIds = Field(default_factory=list)
-    tags: TagNames = Field(default_factory=list)
     name: Name | None = Field(
         None, description="Defaults to the name of a custom definition, or of a target."
     )
@@ -50,6 +45,12 @@ class NewRun(RequestModel):
         None, ge=1, le=MAX_RATE, description="Packets or requests per second, for all jobs of this run."
     )
     exact: bool = Field(False, description="Scan only the targets themselves, without their subdomains.")
+
+
+class NewRun(RunOptions):
+    """A request to start a run. Tags and projects are evaluated when the run starts."""
+
+    scope: ScopeField
 
 
 class RunRef(ResponseModel):
@@ -252,7 +253,7 @@ class RunPlan(ResponseModel):
     missing: list[str]
 
 
-class RunQuery(PageQuery):
+class RunQuery(ScopeParams, PageQuery):
     """Filters for listing runs."""
 
     status: list[RunStatus] = Field(
@@ -266,7 +267,9 @@ class RunQuery(PageQuery):
 
     @property
     def filters(self) -> RunFilter:
-        return RunFilter(self.status, self.kind, self.name, self.started_by, self.since, self.until)
+        return RunFilter(
+            self.status, self.kind, self.name, self.started_by, self.since, self.until, self.scope
+        )
 
 
 class StartQuery(BaseModel):

@@ -1,11 +1,12 @@
 """Routes for schedules."""
 
+from dataclasses import replace
 from typing import Annotated
 from uuid import UUID
 
 from fastapi import Path, Response
 
-from api.dependencies import IdempotencyKey, Paging, ReadRuns, WriteRuns, idempotent_request
+from api.dependencies import Access, IdempotencyKey, Paging, ReadRuns, WriteRuns, idempotent_request
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
@@ -13,6 +14,7 @@ from api.schedules.schemas import NewSchedule, Schedule, ScheduleFiring, Schedul
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.db.idempotency import StoredResponse, run_once
+from runlane.inventory.scopes import name_scope
 from runlane.registry.automation import firings, schedules
 
 router = create_router("schedules")
@@ -32,7 +34,7 @@ async def create_schedule(
 
     async def create() -> StoredResponse:
         schedule = await schedules.create_schedule(conn, request, access.audit_context(None))
-        return StoredResponse(201, Schedule.model_validate(schedule).model_dump(mode="json"))
+        return StoredResponse(201, (await _to_response(access, schedule)).model_dump(mode="json"))
 
     stored = await run_once(conn, idempotent_request(access, ROUTE, key, body), create)
     schedule = Schedule.model_validate(stored.response)
@@ -45,14 +47,14 @@ async def create_schedule(
 async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
     """List schedules. Sort by `created_at` or `name`."""
     page = await schedules.list_schedules(access.conn, access.workspace_id, query.page)
-    return PageOf[Schedule].model_validate(page)
+    return PageOf[Schedule](items=[await _to_response(access, row) for row in page.items], next=page.next)
 
 
 @router.get("/schedules/{schedule_id}", responses=problems(NotFound))
 async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
     """Get a schedule and the next times at which it will start a run."""
     row = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
-    schedule = Schedule.model_validate(row)
+    schedule = await _to_response(access, row)
     response.headers["ETag"] = etag(schedule.version)
     return schedule
 
@@ -70,7 +72,7 @@ async def update_schedule(
     row = await schedules.update_schedule(
         access.conn, access.workspace_id, schedule_id, request, access.audit_context(None)
     )
-    schedule = Schedule.model_validate(row)
+    schedule = await _to_response(access, row)
     response.headers["ETag"] = etag(schedule.version)
     return schedule
 
@@ -117,7 +119,7 @@ async def pause_schedule(
     """Pause a schedule. Runs that it has already started continue."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(row)
+    return await _to_response(access, row)
 
 
 @router.post("/schedules/{schedule_id}/resume", responses=problems(NotFound))
@@ -127,7 +129,7 @@ async def resume_schedule(
     """Resume a paused schedule. Runs that were due during the pause are not started afterwards."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(row)
+    return await _to_response(access, row)
 
 
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
@@ -135,4 +137,9 @@ async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: Re
     """Delete a schedule. Runs that it has already started continue."""
     audit = access.audit_context(reason)
     row = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(row)
+    return await _to_response(access, row)
+
+
+async def _to_response(access: Access, row: schedules.ScheduleRow) -> Schedule:
+    scope = await name_scope(access.conn, access.workspace_id, row.scope)
+    return Schedule.model_validate(replace(row, run=row.run | {"scope": scope}))

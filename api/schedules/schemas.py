@@ -14,8 +14,6 @@ from api.schemas import (
     RequestModel,
     ResponseModel,
     StepOptions,
-    TagNames,
-    TargetIds,
     Timestamp,
 )
 from runlane.core.schedule_spec import (
@@ -30,6 +28,7 @@ from runlane.core.schedule_spec import (
     Overlap,
 )
 from runlane.registry.lifecycle.states import Priority
+from runlane_sdk.scope import Scope
 
 ScheduleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
@@ -58,7 +57,7 @@ CatchUpSeconds = Annotated[
     ),
 ]
 
-_RUN_FIELDS: Final = {"definition", "targets", "tags", "config", "priority"}
+_RUN_FIELDS: Final = {"definition", "scope", "config", "priority"}
 """The fields of the run template. All others except `name` define the timing."""
 
 
@@ -92,8 +91,7 @@ class ScheduleUpdate(RequestModel):
 
     name: ScheduleName | None = None
     definition: DefinitionSource | None = None
-    targets: TargetIds | None = None
-    tags: TagNames | None = None
+    scope: Scope | None = None
     config: StepOptions | None = None
     priority: Priority | None = None
     cron: Cron | None = None
@@ -106,7 +104,7 @@ class ScheduleUpdate(RequestModel):
 
     @property
     def run(self) -> dict[str, object]:
-        """The fields of this update that configure the runs, such as `targets` and `priority`."""
+        """The fields of this update that configure the runs, such as `scope` and `priority`."""
         return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
@@ -143,8 +141,7 @@ class ScheduledRun(ResponseModel):
     """The settings of the runs that a schedule starts."""
 
     definition: str | JsonObject
-    targets: list[UUID]
-    tags: list[str]
+    scope: Scope
     config: dict[str, dict[str, object]]
     priority: Priority
 

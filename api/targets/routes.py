@@ -62,8 +62,8 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 
 @router.post("/targets/tags", responses=problems(NotFound))
 async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> UpdateTagsResult:
-    """Add and remove tags on the targets selected by `targets` or `tags`. Idempotent."""
-    request = TagUpdate(body.targets, body.tags, body.add, body.remove)
+    """Add and remove tags on the targets that `scope` selects or that contain its hosts. Idempotent."""
+    request = TagUpdate(body.scope, body.add, body.remove)
     changed = await service.update_tags(
         access.conn, access.workspace_id, request, access.audit_context(body.reason)
     )

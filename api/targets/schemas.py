@@ -12,9 +12,9 @@ from api.schemas import (
     ReasonRequest,
     RequestModel,
     ResponseModel,
+    ScopeField,
+    ScopeParams,
     TagName,
-    TagNames,
-    TargetIds,
 )
 from runlane.inventory.targets.service import TargetFilter
 from runlane.scanning.tools.targets import FileFormat
@@ -66,17 +66,16 @@ class TargetsImported(ResponseModel):
     errors: list[ImportLineError]
 
 
-class TargetQuery(PageQuery):
+class TargetQuery(ScopeParams, PageQuery):
     """Filters for listing targets."""
 
     value: Printable | None = Field(None, max_length=253, description="Match this exact normalized value.")
-    tag: list[TagName] = Field(default=[], max_length=20, description="Require this tag. Repeatable.")
     network: Printable | None = Field(None, max_length=100, description="An internal network's name or ID.")
     search: Printable | None = Field(None, max_length=253, description="Part of the value.")
 
     @property
     def filters(self) -> TargetFilter:
-        return TargetFilter(self.value, self.tag, self.network, self.search)
+        return TargetFilter(self.value, self.scope, self.network, self.search)
 
 
 class MoveTargetRequest(ReasonRequest):
@@ -88,8 +87,7 @@ class MoveTargetRequest(ReasonRequest):
 class UpdateTagsRequest(ReasonRequest):
     """A selection of targets, and the tags to add to and remove from them."""
 
-    targets: TargetIds = Field(default_factory=list)
-    tags: TagNames = Field(default_factory=list)
+    scope: ScopeField
     add: list[TagName] = Field(default_factory=list, max_length=20)
     remove: list[TagName] = Field(default_factory=list, max_length=20)
 

@@ -98,7 +98,10 @@ class Registry(_Runlane):
 
     async def hold_jobs(self) -> None:
         targets = [str(target) for target in self.targets[:HELD_JOBS]]
-        body = {"definition": {"name": "held", "jobs": {"held": {"run": "noop"}}}, "targets": targets}
+        body = {
+            "definition": {"name": "held", "jobs": {"held": {"run": "noop"}}},
+            "scope": {"targets": targets},
+        }
         (await self.http.post("/v1/runs", json={**body, "config": latency.ENDLESS})).raise_for_status()
 
     async def start_times(self) -> list[float]:

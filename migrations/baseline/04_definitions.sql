@@ -75,7 +75,7 @@ CREATE TABLE schedules (
   deleted_at timestamptz,
   UNIQUE (workspace_id, id)
 );
-COMMENT ON COLUMN schedules.run IS 'Run template: definition, targets, groups, tags, config, priority.';
+COMMENT ON COLUMN schedules.run IS 'Run template: definition, scope, config, priority.';
 COMMENT ON COLUMN schedules.expected_at IS 'Earliest firing not yet recorded, if any.';
 CREATE UNIQUE INDEX schedules_name ON schedules (workspace_id, name) WHERE deleted_at IS NULL;
 CREATE INDEX schedules_expected ON schedules (expected_at) WHERE expected_at IS NOT NULL;
@@ -106,6 +106,7 @@ CREATE TABLE pending_triggers (
   rule smallint NOT NULL,
   run_id uuid,
   target_id uuid NOT NULL,
+  host text,
   project_id uuid,
   queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   FOREIGN KEY (workspace_id, definition_id) REFERENCES workflow_definitions (workspace_id, id) ON DELETE CASCADE,

@@ -30,7 +30,6 @@ CREATE TABLE job_histories (
   rate_per_s integer,
   -- Restricts the run to its targets' own hosts.
   is_exact boolean NOT NULL DEFAULT false,
-  host text,
   port integer,
   rescan_of uuid,
   UNIQUE (workspace_id, id),
@@ -59,12 +58,26 @@ CREATE TABLE run_targets (
   run_id uuid NOT NULL,
   target_id uuid NOT NULL,
   is_new boolean NOT NULL DEFAULT false,
+  is_partial boolean NOT NULL DEFAULT false,
   PRIMARY KEY (run_id, target_id),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON COLUMN run_targets.is_new IS 'Its initial assets have not been created yet.';
+COMMENT ON COLUMN run_targets.is_partial IS 'Only its hosts in run_hosts are scanned.';
 CREATE INDEX run_targets_new ON run_targets (run_id, target_id) WHERE is_new;
+
+CREATE TABLE run_hosts (
+  id uuid NOT NULL DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  run_id uuid NOT NULL,
+  target_id uuid NOT NULL,
+  host text NOT NULL,
+  PRIMARY KEY (run_id, target_id, host),
+  UNIQUE (run_id, id),
+  FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE run_hosts IS 'A host that a run selected by itself, and not as part of a whole target.';
 
 CREATE TABLE run_steps (
   workspace_id uuid NOT NULL,

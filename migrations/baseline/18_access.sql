@@ -35,7 +35,7 @@ DECLARE
     api_keys, secrets, idempotency_keys, workers,
     targets, projects, project_scopes,
     definition_versions, schedules, schedule_firings, pending_triggers,
-    job_histories, run_targets, run_steps, run_needs, run_shards, dispatches, commands,
+    job_histories, run_targets, run_hosts, run_steps, run_needs, run_shards, dispatches, commands,
     assets, project_assets, ports, asset_services, urls, technologies, port_observations, http_responses,
     url_observations, screenshots, vulnerabilities, finding_activity, finding_counts,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,

@@ -94,7 +94,6 @@ _RESOURCES: Final = {
 _HINTS: Final = {
     "definition.unknown": "runlane config definition list",
     "network.not_found": "runlane target network list",
-    "target.not_found": "runlane target list",
     "target.address_refused": (
         "runlane admin workspace update WORKSPACE --allow CIDR to allow a private range "
         "(`runlane up` names its workspace `default`), "

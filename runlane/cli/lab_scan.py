@@ -35,7 +35,7 @@ def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name:
     }
     body: Json = {
         "definition": _with_screenshots() if manifest.screenshots else DEFINITION,
-        "targets": [target_id(client, manifest)],
+        "scope": {"targets": [target_id(client, manifest)]},
         "name": name,
         "config": config,
     }

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from runlane.cli.client import ApiClient, Json, as_object, get_field, open_client
+from runlane.cli.client import Json, as_object, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 
 DEFAULT_DEFINITION = "domain_discovery"
@@ -41,11 +41,6 @@ Sort = Annotated[
 
 
 RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix or @last.")]
-Targets = Annotated[
-    list[str] | None,
-    typer.Option("--target", "-t", help="Target value, ID or ID suffix. Repeatable."),
-]
-Tags = Annotated[list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")]
 Definition = Annotated[
     str,
     typer.Option(
@@ -150,16 +145,11 @@ def new_run(definition: str, options: list[str] | None) -> Json:
     return {"definition": read_definition(definition), "config": parse_options(options or [])}
 
 
-def selection(client: ApiClient, targets: list[str] | None, tags: list[str] | None) -> Json:
-    """Convert the --target and --tag options to the request fields that select targets.
-
-    Raises:
-        CommandError: The selection is empty, or a target does not exist.
-    """
-    if not (targets or tags):
-        raise CommandError("Select the targets with --target or --tag.", ExitCode.USAGE)
-    found = [client.resolve_target(each) for each in targets or []]
-    return {"targets": found, "tags": tags or []}
+def require_scope(scope: Json) -> Json:
+    """Return the request field `scope`, or raise `CommandError` if no option has set it."""
+    if not scope:
+        raise CommandError("Select the hosts with --target, --host, --tag or --project.", ExitCode.USAGE)
+    return {"scope": scope}
 
 
 def parse_options(options: list[str]) -> dict[str, dict[str, object]]:

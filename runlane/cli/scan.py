@@ -27,6 +27,7 @@ from runlane.cli.client import (
 )
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
+from runlane.cli.options import scope_query
 from runlane.cli.output import note, print_json
 from runlane.cli.reports import download_report, print_report, write_report
 from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
@@ -128,12 +129,14 @@ async def _scan(request: ScanRequest, state_dir: Path) -> dict[ReportFormat, byt
             target_ids = [
                 await asyncio.to_thread(_ensure_target, client, value, request) for value in request.targets
             ]
+            known = scope_query(request.scope)
+            names = [*request.targets, *(entry for entries in known.values() for entry in entries)]
             body: Json = {
                 "definition": request.definition,
-                "name": textwrap.shorten(f"Scan of {', '.join(request.targets)}", 100, placeholder=" …"),
-                "targets": target_ids,
+                "name": textwrap.shorten(f"Scan of {', '.join(names)}", 100, placeholder=" …"),
+                "scope": request.scope | {"targets": [*target_ids, *known.get("target", ())]},
                 "config": request.config,
-                **request.scope,
+                **request.limits,
             }
             # This call blocks, so that an interrupt cannot arrive before the ID to cancel is known.
             run_id = str(client.post("/v1/runs", body, idempotent=True)["run_id"])

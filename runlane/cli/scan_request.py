@@ -47,6 +47,8 @@ class ScanRequest:
     config: Mapping[str, Mapping[str, object]]
     """Tool options by step ID."""
     scope: Json
+    """Existing targets and hosts to scan besides `targets`."""
+    limits: Json
     """The fields `exclude`, `rate_per_s` and `exact` of the request that starts the run."""
     reports: Mapping[Path, ReportFormat]
     fail_on: Sequence[str]  # Severities, `exploited` and `possible`.
@@ -68,6 +70,7 @@ class _Endpoint(NamedTuple):
 def parse_request(  # One argument per option of the command.
     targets: Sequence[str],
     *,
+    scope: Json | None = None,
     allow: Sequence[str] = (),
     ports: Sequence[str] = (),
     resolver: str | None = None,
@@ -92,6 +95,8 @@ def parse_request(  # One argument per option of the command.
     Raises:
         CommandError: An argument is invalid.
     """
+    if not (targets or scope):
+        raise _usage("Name a TARGET, or select hosts with --target, --host, --tag or --project.")
     endpoints = [each for parts in _parse_lists(targets, _parse_target) for each in parts]
     config = parse_options(list(options))
     shared: dict[str, object] = {}
@@ -130,7 +135,8 @@ def parse_request(  # One argument per option of the command.
         allow=tuple(_parse_network(text) for text in _split_commas(allow)),
         definition="builtin_only" if no_external else read_definition(definition),
         config=config,
-        scope={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
+        scope=scope or {},
+        limits={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact},
         reports={path: infer_format(path) for path in reports},
         fail_on=() if fail_on is None else _parse_fail_on(fail_on),
         allow_incomplete=allow_incomplete,

@@ -125,12 +125,12 @@ def validate_resource_name(name: str) -> None:
     Raises:
         Invalid: `name.ambiguous`.
     """
-    if name.startswith("@") or _is_uuid(name):
+    if name.startswith("@") or is_uuid(name):
         detail = f"The name {name!r:.80} is ambiguous. Choose one that is not a UUID and has no leading @."
         raise Invalid(detail, code="name.ambiguous", fields={"name": detail})
 
 
-def _is_uuid(name: str) -> bool:
+def is_uuid(name: str) -> bool:
     try:
         UUID(name)
     except ValueError:

@@ -43,12 +43,22 @@ def of_target(target_id: UUID) -> Condition:
 
 
 def of_run_targets(run_id: UUID) -> Condition:
-    """Build a condition on `assets` for those in a run's targets, or the one that it rescans."""
-    ids = text(f"""ARRAY(
-  SELECT a.id FROM job_histories h JOIN run_targets r ON r.run_id = h.id,
-    LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t, {contained_sql("t")} a
-  WHERE h.id = :run_id AND a.value = coalesce(h.host, a.value))""")
+    """Build a condition on `assets` for those that a run selected."""
+    ids = text(f"ARRAY(SELECT a.id FROM {run_assets_sql(':run_id')} a)")
     return assets.c.id == func.any(ids.bindparams(bindparam("run_id", run_id, unique=True)))
+
+
+def run_assets_sql(run: str) -> str:
+    """Build a subquery for the assets that a run selected. Overlapping targets yield an asset twice."""
+    return f"""(
+  SELECT a.* FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t,
+    {contained_sql("t")} a
+  WHERE r.run_id = {run} AND NOT r.is_partial
+  UNION ALL
+  SELECT a.* FROM run_hosts r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t, LATERAL (
+    SELECT * FROM assets WHERE workspace_id = t.workspace_id AND path = runlane_path(t.network_id, r.host)
+    OFFSET 0) a
+  WHERE r.run_id = {run})"""
 
 
 # OFFSET 0 forces one lookup per outer row, and ORDER BY favors the right index when statistics are outdated.

@@ -39,7 +39,7 @@ def _referenced_sql(table: str, field: str) -> str:
 # already have removed one that has gone.
 _REFERENCES_IN_SCOPE: Final = f"""
 WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
-), runs AS (SELECT x.id, x.host, x.project_id FROM {_referenced_sql("job_histories", "run_id")}
+), runs AS (SELECT x.id, x.project_id FROM {_referenced_sql("job_histories", "run_id")}
 ), scheduled AS (SELECT x.id, x.run -> 'scope' AS scope FROM {_referenced_sql("schedules", "schedule_id")}
 ), places (ref, network_id, value, is_tree, addresses) AS (
   SELECT r.id, x.network_id, x.value, false, x.addresses FROM {_referenced_sql("assets", "asset_id")}
@@ -52,8 +52,10 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   UNION ALL
   SELECT r.id, x.network_id, x.value, true, NULL FROM {_referenced_sql("targets", "target_id")}
   UNION ALL
-  SELECT h.id, t.network_id, coalesce(h.host, t.value), h.host IS NULL, NULL
-  FROM runs h, {lookup_sql("run_targets", "run_id = h.id")} r, {lookup_sql("targets", "id = r.target_id")} t
+  SELECT h.id, t.network_id, coalesce(x.host, t.value), NOT r.is_partial, NULL
+  FROM runs h CROSS JOIN {lookup_sql("run_targets", "run_id = h.id")} r
+  CROSS JOIN {lookup_sql("targets", "id = r.target_id")} t
+  LEFT JOIN {lookup_sql("run_hosts", "run_id = h.id AND target_id = t.id AND r.is_partial")} x ON true
   UNION ALL
   SELECT s.id, t.network_id, t.value, true, NULL FROM scheduled s JOIN targets t ON t.workspace_id = $1
   WHERE t.deleted_at IS NULL AND (s.scope -> 'targets' ? t.id::text OR s.scope -> 'tags' ?| t.tags)

@@ -22,7 +22,7 @@ from runlane.inventory.queries import (
     InventoryFilter,
     facet_conditions,
     is_overdue,
-    require_known_names,
+    resolve_filter,
     select_findings,
 )
 from runlane.scanning.tools.records import RecordSeverity
@@ -83,7 +83,7 @@ async def count_findings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, limit: int | None = None
 ) -> FindingCounts:
     """Count findings. If the filters require reading them, read at most `limit`, the riskiest first."""
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     source = _select_counts(workspace_id, filters, limit and limit + 1)
     keys = [source.c[name] for name in _COLUMNS if name != "group_key"]
     counts = select(*keys, func.sum(source.c.findings).label("findings")).group_by(*keys).subquery()
@@ -129,7 +129,7 @@ async def list_groups(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[GroupRow]:
     """List the groups of the matching findings. Sort by `risk`, that of their worst, or by `findings`."""
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     source, v = _select_counts(workspace_id, filters), vulnerabilities.c
     total = func.sum(source.c.findings)
     sums = {
@@ -175,7 +175,7 @@ async def list_groups(
 
 async def find_matches(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> list[UUID]:
     """Return the IDs of all matching findings, or raise `finding.too_many` above `MAX_MATCHES`."""
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     statement = select_findings(workspace_id, filters, vulnerabilities.c.id).limit(MAX_MATCHES + 1)
     ids = await query.fetch_values(conn, statement)
     if len(ids) > MAX_MATCHES:

@@ -17,7 +17,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import contained_sql
+from runlane.db.containment import contained_sql, run_assets_sql
 from runlane.db.crud import require_found
 from runlane.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.inventory.observations import MergeJob, columns
@@ -211,12 +211,10 @@ async def get_attributes(
 
 
 _UNCHECKED: Final = f"""
-SELECT v.effective_severity, count(DISTINCT v.id) FROM run_targets r
-JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
-JOIN targets t ON t.id = r.target_id
-JOIN {contained_sql("t")} a ON a.value = coalesce(h.host, a.value)
+SELECT v.effective_severity, count(DISTINCT v.id) FROM {run_assets_sql("$2")} a
+JOIN job_histories h ON h.id = $2 AND h.kind <> 'import'
 JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
-WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
+WHERE h.workspace_id = $1 AND v.{IS_OPEN}
   AND (v.check_id ^@ (v.tool_id || ':')) IS NOT TRUE  -- a tool's imported raw output, which no scan rechecks
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at

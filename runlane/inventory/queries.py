@@ -1,7 +1,7 @@
 """Paginated queries for assets, services, URLs, findings and screenshots."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
 from typing import Any, Final
 from uuid import UUID
@@ -20,8 +20,6 @@ from runlane.db.tables import (
     assets,
     http_responses,
     members,
-    project_assets,
-    projects,
     run_observations,
     screenshots,
     targets,
@@ -31,6 +29,8 @@ from runlane.db.tables import (
     vulnerabilities,
 )
 from runlane.db.tables.inventory import OPEN_RISK
+from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.inventory.targets.selection import hosts_in
 from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
 from runlane.scanning.tools.records import RecordSeverity
 
@@ -74,14 +74,13 @@ SCREENSHOT_ORDERS: Final[Orders] = {
 class InventoryFilter:
     """Conditions for an inventory query. Unset fields match everything."""
 
-    target_id: UUID | None = None
+    scope: Scope = field(default_factory=Scope)
     asset_id: UUID | None = None
     run_id: UUID | None = None
     """A run that saw the entry."""
     include_gone: bool = False
     severity: Sequence[str] = ()
     status: Sequence[str] = ()
-    host: str | None = None
     port: Sequence[int] = ()
     product: str | None = None
     """A case-insensitive part of a service's product name.
@@ -92,8 +91,6 @@ class InventoryFilter:
     title: str | None = None
     check: str | None = None
     cve: str | None = None
-    project: str | None = None
-    """A project's name or ID."""
     asset_ids: Collection[UUID] | None = None
     service_id: UUID | None = None
     group: str | None = None
@@ -112,7 +109,9 @@ class InventoryFilter:
     @property
     def names(self) -> set[str]:
         """The names of the fields that are set."""
-        return {each.name for each in fields(self) if getattr(self, each.name) not in (each.default, [])}
+        return {
+            each.name for each in fields(self) if getattr(self, each.name) not in (each.default, [], Scope())
+        }
 
     def without(self, *names: str) -> "InventoryFilter":
         return InventoryFilter(**{name: getattr(self, name) for name in self.names - set(names)})
@@ -262,7 +261,7 @@ class StoredScreenshot:
 async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[AssetRow]:
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     statement = select(*query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY)).where(
         *_conditions(assets, workspace_id, filters)
     )
@@ -274,7 +273,7 @@ async def list_assets(
 async def list_services(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[ServiceRow]:
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     statement = _select_with_asset(asset_services, ServiceRow, technologies=_technologies())
     statement = statement.where(*_conditions(asset_services, workspace_id, filters))
     if not filters.include_gone:
@@ -287,7 +286,7 @@ async def list_services(
 async def list_urls(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[UrlRow]:
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     statement = _select_with_asset(urls, UrlRow).where(*_conditions(urls, workspace_id, filters))
     if not filters.include_gone:
         statement = statement.where(urls.c.gone_at.is_(None))
@@ -298,7 +297,7 @@ async def list_findings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[FindingRow]:
     """List findings, including resolved ones unless `filters.status` excludes them."""
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
     statement = select_findings(workspace_id, filters)
     return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
@@ -365,21 +364,12 @@ def is_overdue(table: FromClause) -> query.Condition:
     return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
 
 
-async def require_known_names(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> None:
-    """Raise `NotFound` for a mistyped project or assignee, which would seem to have no findings."""
-    if filters.project is not None:
-        found = await query.fetch_value(conn, select_project(workspace_id, filters.project))
-        require_found(found, "project", filters.project, "See `runlane host project list`.")
+async def resolve_filter(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> InventoryFilter:
+    """Resolve the scope. Raise `NotFound` for a mistyped name, which would seem to have no findings."""
     if filters.assignee and filters.assignee != UNASSIGNED:
         found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
         require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
-
-
-def select_project(workspace_id: UUID, name: str) -> Statement:
-    is_named = (projects.c.name == name) | (cast(projects.c.id, Text) == name)
-    return (
-        select(projects.c.id).filter_by(workspace_id=workspace_id, deleted_at=None).where(is_named).limit(1)
-    )
+    return replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
 
 
 def _select_member(workspace_id: UUID, subject: str) -> Statement:
@@ -415,7 +405,7 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
 async def list_screenshots(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[ScreenshotRow]:
-    await require_known_names(conn, workspace_id, filters)
+    filters = await resolve_filter(conn, workspace_id, filters)
     columns = query.columns(
         screenshots, ScreenshotRow, host_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
     )
@@ -461,23 +451,13 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     deleted = select(targets.c.id).where(
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
-    optional = (
-        (assets.c.id, filters.asset_id),
-        (assets.c.value, filters.host),
-    )
-    conditions = [column == value for column, value in optional if value is not None]
-    if filters.target_id is not None:
-        conditions.append(containment.of_target(filters.target_id))
+    conditions = [hosts_in(workspace_id, filters.scope)]
+    if filters.asset_id is not None:
+        conditions.append(assets.c.id == filters.asset_id)
     if filters.search is not None:
         conditions.append(_matches_search(table, filters.search))
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
-    if filters.project is not None:
-        project = select_project(workspace_id, filters.project).scalar_subquery()
-        in_project = select(project_assets.c.asset_id).filter_by(
-            workspace_id=workspace_id, project_id=project
-        )
-        conditions.append(assets.c.id.in_(in_project))
     if filters.run_id is not None:
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [

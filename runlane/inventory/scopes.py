@@ -8,7 +8,6 @@ To test one host, call the SQL function `runlane_in_scope(scope, workspace, netw
 """
 
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
 from difflib import get_close_matches
 from ipaddress import ip_network
 from typing import Final
@@ -16,11 +15,12 @@ from uuid import UUID
 
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.hosts import normalize_host, normalize_name
+from runlane.core.names import is_uuid
 from runlane.db.connection import Connection
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
-__all__ = ["Scope", "name_scope", "normalize_hosts", "require_unprotected", "resolve_scope"]
+__all__ = ["Scope", "is_pattern", "name_scope", "normalize_hosts", "require_unprotected", "resolve_scope"]
 
 MAX_PATTERNS: Final = 20
 """Wildcards and ranges per scope. Each is compared with every host."""
@@ -145,7 +145,7 @@ def _normalize_target(text: str) -> str:
 
 
 async def _find_ids(conn: Connection, workspace_id: UUID, kind: str, texts: Iterable[str]) -> list[str]:
-    wanted: dict[UUID | str, list[str]] = {_parse_id(text): [] for text in texts}
+    wanted: dict[UUID | str, list[str]] = {UUID(text) if is_uuid(text) else text: [] for text in texts}
     for column, key_type in (("id", UUID), ("name", str)):
         if keys := [key for key in wanted if isinstance(key, key_type)]:
             statement = f"SELECT * FROM ({_NAMES[kind]}) known WHERE {column} = ANY ($2)"
@@ -158,12 +158,6 @@ async def _find_ids(conn: Connection, workspace_id: UUID, kind: str, texts: Iter
             detail = f"Target '{key}' exists in several networks. Specify an ID: {', '.join(sorted(ids))}."
             raise Invalid(detail, code="scope.ambiguous", fields={"scope.targets": detail})
     return sorted({ids[0] for ids in wanted.values()})
-
-
-def _parse_id(text: str) -> UUID | str:
-    with suppress(ValueError):
-        return UUID(text)
-    return text
 
 
 async def _find_unknown(conn: Connection, workspace_id: UUID, kind: str, names: Collection[str]) -> list[str]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import Envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
@@ -20,6 +20,8 @@ MAX_HOPS: Final = 3
 
 HOPS_EXCEEDED: Final = MAX_HOPS + 1
 """The hop count that marks a trigger chain as too long. It emits `workflow.trigger.stopped`."""
+
+FINDING_EVENT: Final = EVENT_CATALOG.vulnerability.detected.name
 
 TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
 """SQL that expands the triggers of the definition aliased `d` into numbered rows aliased `o`."""
@@ -43,10 +45,11 @@ FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
+# The projects lane queues a finding for the projects of a scope, once it has updated their membership.
 _QUEUE_EVENTS: Final = f"""
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
 SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $3::int) + 1, {HOPS_EXCEEDED}), e.event,
-       o.rule, h.id, t.id
+       o.rule, h.id, t.id, CASE WHEN o.entry ? 'scope' THEN a.value END
 FROM unnest($4::text[], $5::uuid[], $6::uuid[], $7::uuid[], $8::text[])
   AS e (event, target_id, asset_id, service_id, severity)
 LEFT JOIN asset_services s ON s.workspace_id = $1 AND s.id = e.service_id
@@ -61,7 +64,8 @@ JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND 
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")}
   AND {filter_matches_sql("severity", "e.severity")}
-  AND NOT o.entry ? 'projects' AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
+  AND (e.event <> '{FINDING_EVENT}' OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
+  AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
 
 # Most runs match no trigger, and their targets are then not read. The planner expects a new run to have a
@@ -75,10 +79,11 @@ WITH matching AS MATERIALIZED (
   WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
     AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
 )
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
-SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2, m.rule, $1, t.id
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
+SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2, m.rule, $1, t.id, x.host
 FROM matching m, run_targets r
 CROSS JOIN LATERAL (SELECT id, deleted_at FROM targets WHERE id = r.target_id OFFSET 0) t
+LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $1 AND x.target_id = r.target_id
 WHERE r.run_id = $1 AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """
 
@@ -124,7 +129,7 @@ async def queue_discovery_triggers(
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
     """Queue `event`, which reports the end of a run, for each saved scan that this event triggers.
 
-    The event is queued once for each target of the ended run.
+    The event is queued once for each whole target and each single host of the ended run.
     """
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 

@@ -18,7 +18,8 @@ from runlane.db.tables import run_targets, targets
 from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
 from runlane.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
-from runlane.inventory.targets.service import get_target
+from runlane.inventory.scopes import name_scope
+from runlane.inventory.targets.selection import targets_in
 from runlane.inventory.triage import FindingStatus
 from runlane.knowledge import coverage
 from runlane.registry.runs.optional_steps import ProgramStatus
@@ -41,7 +42,7 @@ FINDING_FIELDS: Final = tuple(
 """The fields that CSV and SARIF export: all but references to other rows and nested values."""
 
 _WHOLE_RUN: Final = frozenset({"run_id", "status", "include_gone"})
-_HOST_FILTERS: Final = _WHOLE_RUN | {"target_id", "asset_id", "host", "project"}
+_HOST_FILTERS: Final = _WHOLE_RUN | {"scope", "asset_id"}
 _SUPPRESSED: Final = (FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE)
 _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 
@@ -96,6 +97,7 @@ async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryF
         NotFound: The run, target, asset, project or assignee does not exist.
         Invalid: `report.too_large`.
     """
+    filters = await queries.resolve_filter(conn, workspace_id, filters)
     if filters.run_id is not None:
         return await _build_run_report(conn, workspace_id, filters.run_id, filters)
     report = await _read_inventory(conn, workspace_id, filters)
@@ -166,7 +168,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
             targets.c.workspace_id == workspace_id, _is_in_scope(workspace_id, filters)
         ),
     )
-    if filters.target_id is None and filters.names - _WHOLE_RUN:
+    if filters.names - _WHOLE_RUN and not (filters.scope.targets or filters.scope.tags):
         owners = {row.target_id for row in assets}
         scope = [row for row in scope if row["id"] in owners]
     deleted = [row["value"] for row in scope if row["deleted_at"]]
@@ -219,17 +221,14 @@ async def _read_hosts(
 
 async def _describe_filters(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> dict[str, str]:
     values = {name: getattr(filters, name) for name in sorted(filters.names - {"run_id", "include_gone"})}
-    if target_id := values.pop("target_id", None):
-        values["target"] = (await get_target(conn, workspace_id, target_id)).value
+    if filters.scope:
+        values["scope"] = await name_scope(conn, workspace_id, filters.scope)
     if asset_id := values.pop("asset_id", None):
         host = select(tables.assets.c.value).filter_by(workspace_id=workspace_id, id=asset_id)
         values["host"] = require_found(await query.fetch_value(conn, host), "host", asset_id)
     if service_id := values.pop("service_id", None):
         service = await queries.get_service(conn, workspace_id, service_id)
         values |= {"host": service.host, "port": service.port}
-    if filters.project:
-        project = queries.select_project(workspace_id, filters.project)
-        values["project"] = await query.fetch_value(conn, project.with_only_columns(tables.projects.c.name))
     if filters.since:
         values["since"] = f"{filters.since:%Y-%m-%d %H:%M} UTC"
     return {
@@ -267,7 +266,7 @@ def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Conditio
     if filters.run_id is not None:
         members = select(run_targets.c.target_id).filter_by(workspace_id=workspace_id, run_id=filters.run_id)
         return targets.c.id.in_(members)
-    return targets.c.deleted_at.is_(None) if filters.target_id is None else targets.c.id == filters.target_id
+    return targets.c.deleted_at.is_(None) & targets_in(workspace_id, filters.scope)
 
 
 def _host_order(host: str) -> tuple[int, int, list[str]]:

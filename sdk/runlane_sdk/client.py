@@ -7,7 +7,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
@@ -39,6 +38,7 @@ from runlane_sdk.rest import (
     parse_sse,
 )
 from runlane_sdk.round_trip import require_unmasked
+from runlane_sdk.scope import Scope
 
 if TYPE_CHECKING:
     import httpx2
@@ -292,16 +292,12 @@ class Client(RestClient):
                 )
         raise TimeoutError(f"Work item {item_id} did not end within {timeout} s. {warning}".strip())
 
-    def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
-        """Start a run of existing targets, each given by its id or by a value such as `example.com`.
+    def start_run(self, scope: Scope, definition: str = "domain_discovery", **fields: object) -> Run:
+        """Start a run of existing targets or hosts, such as `Scope(targets=["example.com"])`.
 
         `definition` names the set of scan steps to run. `fields` are added to the body of `POST /v1/runs`.
         """
-        body = {
-            "targets": [self._target_id(target) for target in targets],
-            "definition": definition,
-            **fields,
-        }
+        body = {"scope": scope.as_json(), "definition": definition, **fields}
         return self.get_run(str(self.post("/v1/runs", body, idempotent=True)["run_id"]))
 
     def get_run(self, run_id: UUID | str) -> Run:
@@ -358,15 +354,6 @@ class Client(RestClient):
                 if not error.retryable or after is None:
                     raise
             time.sleep(_MAX_POLL_S)
-
-    def _target_id(self, target: UUID | str) -> str:
-        with suppress(ValueError):
-            return str(UUID(str(target)))
-        ids = [str(row["id"]) for row in self.items("/v1/targets", {"value": str(target).lower()}, limit=2)]
-        if len(ids) != 1:
-            problem = "exists in several networks. Pass its id" if ids else "not found. Create it first"
-            raise InvalidInput(f"Target {target!r} {problem}.")
-        return ids[0]
 
 
 def _identify_kind(kind: WorkHandler[Any] | str) -> dict[str, str]:
@@ -430,5 +417,9 @@ def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T | timedelt
 
 
 def _query(filters: Mapping[str, object]) -> Query:
-    query: Query = json.loads(to_json({k: v for k, v in filters.items() if v is not None}, "filter"))
+    given = {name: value for name, value in filters.items() if value is not None}
+    if isinstance(scope := given.get("scope"), Scope):
+        del given["scope"]
+        given |= scope.as_query()
+    query: Query = json.loads(to_json(given, "filter"))
     return query

@@ -135,7 +135,12 @@ class Load:
             "findings": {"default_logins": True},
         }
         targets = [target_id(api, manifest)]
-        body: Json = {"definition": DEFINITION, "targets": targets, "name": "scan", "config": config}
+        body: Json = {
+            "definition": DEFINITION,
+            "scope": {"targets": targets},
+            "name": "scan",
+            "config": config,
+        }
         return str(api.post("/v1/runs", body, idempotent=True)["run_id"])
 
     async def _start(self, source: Mapping[str, object], targets: list[UUID], kind: str = "bench") -> UUID:

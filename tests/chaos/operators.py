@@ -65,7 +65,12 @@ class RandomOperator:
         await self._set_secret()
         target = await operator.create("/v1/targets", {"value": "fired.test"})
         run = {"name": "fired", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 50}}}}
-        schedule: Json = {"name": "chaos", "definition": run, "targets": [target["id"]], "cron": "0 0 1 1 *"}
+        schedule: Json = {
+            "name": "chaos",
+            "definition": run,
+            "scope": {"targets": [target["id"]]},
+            "cron": "0 0 1 1 *",
+        }
         self._schedule = str((await operator.create("/v1/schedules", schedule))["id"])
         installation = self._installation
         self._lab_target = await asyncio.to_thread(target_id, installation.api, installation.lab.manifest)

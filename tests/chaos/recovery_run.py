@@ -333,7 +333,7 @@ class _Scenario:
         """Start a run of one job, or return False if the API reports an outage."""
         response = await self._http.post("/v1/targets", json={"value": f"chaos-{uuid4().hex[:8]}.test"})
         if response.is_success:
-            body = {"definition": _ONE_JOB, "targets": [response.json()["id"]]}
+            body = {"definition": _ONE_JOB, "scope": {"targets": [response.json()["id"]]}}
             response = await self._http.post("/v1/runs", json=body)
         assert response.is_success or response.status_code == 503, response.text
         if response.is_success:
@@ -359,7 +359,12 @@ class _Scenario:
         name = f"chaos-{uuid4().hex[:8]}"
         target = await self._post("/v1/targets", value=f"{name}.test")
         schedule = await self._post(
-            "/v1/schedules", name=name, definition=_ONE_JOB, targets=[target["id"]], jitter_s=0, **timing
+            "/v1/schedules",
+            name=name,
+            definition=_ONE_JOB,
+            scope={"targets": [target["id"]]},
+            jitter_s=0,
+            **timing,
         )
         return str(schedule["id"])
 

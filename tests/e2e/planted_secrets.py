@@ -86,7 +86,7 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
         headers = {"X-Tenant": {"secret_ref": "site"}}
         web = {"run": "webprobe", "needs": ["ports"], "config": {"headers": headers}}
         definition = {"name": f"with --token {NAME_SECRET}", "jobs": {"ports": ports, "web": web}}
-        run = await send("POST", "/runs", definition=definition, targets=[target["id"]])
+        run = await send("POST", "/runs", definition=definition, scope={"targets": [target["id"]]})
         run_id = UUID(run["run_id"])
         await until(knows_tasks, RUN_LIMIT_S)
         tasks = careless_tasks.run_command, careless_tasks.announce

@@ -82,7 +82,7 @@ class Callers:
 
     async def _start(self) -> None:
         definition = {"name": "upgrade", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 300}}}}
-        body = {"definition": definition, "targets": [self.target]}
+        body = {"definition": definition, "scope": {"targets": [self.target]}}
         while not self.stop.is_set():
             result = await self._send("POST", "/v1/runs", body, {"Idempotency-Key": uuid4().hex})
             self.started += 1

@@ -74,7 +74,7 @@ async def test_from_alert_to_verified_fix(tmp_path: Path, fork_server: ForkServe
             await expect(page.locator("h1")).to_have_text("Team")
 
             await follow(page, "Runs")
-            scan = {"hosts": f"{HOST}\n{NEIGHBOR}", "ports": PORT, "resolver": runlane.lab.resolver}
+            scan = {"target": f"{HOST}\n{NEIGHBOR}", "ports": PORT, "resolver": runlane.lab.resolver}
             await act(page, "Start run", "Run started", definition="builtin_only", **scan)
             await expect(page.locator(".badges")).to_contain_text("Completed", timeout=SCAN_TIMEOUT_MS)
             await until(lambda: bool(mailbox.messages))

@@ -4,13 +4,17 @@ A feature is a function that applies a scope and returns the hosts that it affec
 called many times with the same site, so it must undo or replace what it stored. `Site.send` raises `Refusal`.
 """
 
+import asyncio
+import csv
+import io
 import json
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import httpx2
 import pytest
@@ -19,18 +23,22 @@ from lanes.sinks.integrations import IntegrationsSink
 from runlane.bridge.events import BusEvent, Envelope
 from runlane.core.errors import Refused
 from runlane.db.connection import Pool
+from runlane.inventory import trigger_queue
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
 from runlane.processes.queue_worker import check_scopes
+from runlane.registry.automation.triggers import start_triggered_run
 from runlane.registry.jobs.claims import ClaimResult
 from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from runlane.work.applications import register_kinds
 from runlane.work.triggers import validate_trigger
-from runlane_sdk import EventFilter, Scope, task
+from runlane_sdk import ApiError, Client, EventFilter, Scope, task
 from runlane_sdk.models import EventPayload
 from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.bus.delivery_harness import detected
 from tests.support.bus.inboxes import notify, sequence_events
+from tests.support.cli import Terminal
+from tests.support.console.client import signed_in, text_of
 from tests.support.registry.policy_claims import claim_all_hosts
 
 pytestmark = pytest.mark.integration
@@ -105,6 +113,13 @@ WITH a AS (
 ), s AS (
   INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
   SELECT $1, id, 80, 'tcp', now(), now() FROM a
+), u AS (
+  INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen)
+  SELECT $1, id, 'http://' || value || '/', sha256(value::bytea), now(), now() FROM a
+), v AS (
+  INSERT INTO vulnerabilities (workspace_id, asset_id, tool_id, check_id, name, severity, fingerprint,
+                               first_seen, last_seen)
+  SELECT $1, id, 'webcheck', 'weak', 'Weak', 'high', sha256(value::bytea), now(), now() FROM a
 )
 SELECT count(*) FROM a
 """
@@ -164,6 +179,111 @@ async def rate_limit(site: Site, scope: Scope) -> set[str]:
     return {str(job.spec["host"]) for job in claimed.jobs if "rate_per_s" in job.spec}
 
 
+STEPS: Final = {"names": {"run": "dnsprobe"}, "ports": {"run": "portprobe"}}
+DEFINITION: Final = {"name": "look", "jobs": STEPS}
+EVERYTHING: Final = Scope(targets=["shop.test", "lab.test", "127.0.0.2/31"])
+
+
+async def list_scanned(site: Site, run_id: object) -> set[str]:
+    """Return the hosts of a run's jobs, after checking that it searches only whole targets for subdomains."""
+    rows = await site.pool.fetch("SELECT step_id, spec FROM jobs WHERE run_id = $1", run_id)
+    hosts = {row["spec"]["host"] for row in rows if row["step_id"] == "ports"}
+    for spec in (
+        row["spec"] for row in rows if row["step_id"] == "names" and row["spec"]["kind"] == "domain"
+    ):
+        reached = {host for host in HOSTS if host.endswith(spec["host"]) and not spec.get("is_exact")}
+        assert {spec["host"], *reached} <= hosts
+    return hosts
+
+
+async def start(site: Site, scope: Scope, **fields: object) -> str:
+    body = {"definition": DEFINITION, "scope": scope.as_json(), **fields}
+    return str((await site.send("POST", "/runs", body))["run_id"])
+
+
+async def run(site: Site, scope: Scope) -> set[str]:
+    return await list_scanned(site, await start(site, scope))
+
+
+async def rerun(site: Site, scope: Scope) -> set[str]:
+    run_id = await start(site, scope)
+    await site.send("POST", f"/runs/{run_id}/cancel")
+    return await list_scanned(site, (await site.send("POST", f"/runs/{run_id}/rerun"))["run_id"])
+
+
+async def schedule(site: Site, scope: Scope) -> set[str]:
+    body = {"name": f"s{uuid4()}", "definition": DEFINITION, "scope": scope.as_json(), "cron": "@yearly"}
+    created = await site.send("POST", "/schedules", body)
+    return await list_scanned(site, (await site.send("POST", f"/schedules/{created['id']}/run"))["run_id"])
+
+
+async def fire_trigger(
+    site: Site, scope: Scope, event: str, queue: Callable[..., Awaitable[None]]
+) -> set[str]:
+    on = {"event": event, "scope": scope.as_json()}
+    saved = await site.send("PUT", "/definitions", {"definition": DEFINITION | {"on": [on]}})
+    async with site.pool.acquire() as conn, conn.transaction():
+        await queue(conn)
+        run_id = await start_triggered_run(conn, {"definition": saved["id"], "hops": 1})
+    return await list_scanned(site, run_id)
+
+
+async def trigger_on_hosts(site: Site, scope: Scope) -> set[str]:
+    event, workspace_id = "asset.port.opened", site.caller.workspace_id
+    rows = await site.pool.fetch("SELECT id FROM assets")
+    events = [Envelope(uuid4(), event, workspace_id, "asset/x", {"asset_id": row["id"]}) for row in rows]
+    source = trigger_queue.DiscoverySource(workspace_id, uuid4())
+    queue = partial(trigger_queue.queue_discovery_triggers, source=source, envelopes=events)
+    return await fire_trigger(site, scope, event, queue)
+
+
+async def trigger_on_runs(site: Site, scope: Scope) -> set[str]:
+    event = "workflow.run.completed"
+    if "everything" not in site.ids:
+        site.ids["everything"] = await start(site, EVERYTHING)
+    queue = partial(trigger_queue.queue_run_triggers, run_id=UUID(site.ids["everything"]), event=event)
+    return await fire_trigger(site, scope, event, queue)
+
+
+async def inventory_lists(site: Site, scope: Scope) -> set[str]:
+    hosts = {row["value"] for row in (await site.send("GET", "/hosts", **scope.as_query()))["items"]}
+    for path in ("/services", "/urls", "/findings"):
+        assert {row["host"] for row in (await site.send("GET", path, **scope.as_query()))["items"]} == hosts
+    assert (await site.send("GET", "/findings/counts", **scope.as_query()))["total"] == len(hosts)
+    return hosts
+
+
+async def report(site: Site, scope: Scope) -> set[str]:
+    content = await site.send("GET", "/report", **scope.as_query())
+    assert {row["host"] for row in content["findings"]} == {row["host"] for row in content["services"]}
+    return {row["value"] for row in content["hosts"]}
+
+
+async def run_and_job_lists(site: Site, scope: Scope) -> set[str]:
+    for host in HOSTS - site.ids.keys():
+        site.ids[host] = await start(site, Scope(hosts=[host]), name=host)
+    hosts = {row["name"] for row in (await site.send("GET", "/runs", **scope.as_query()))["items"]}
+    assert {row["host"] for row in (await site.send("GET", "/jobs", **scope.as_query()))["items"]} == hosts
+    return hosts
+
+
+async def job_cancellation(site: Site, scope: Scope) -> set[str]:
+    run_id = await start(site, EVERYTHING)
+    await site.send("POST", "/jobs/cancel", {"run": run_id, "scope": scope.as_json()})
+    cancelled = await site.send("GET", "/jobs", run=run_id, step="ports", status="cancelled")
+    return {row["host"] for row in cancelled["items"]}
+
+
+async def mcp(site: Site, scope: Scope) -> set[str]:
+    params = {"name": "list_findings", "arguments": scope.as_query()}
+    request = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params}
+    accept = {"Accept": "application/json, text/event-stream"}
+    result = (await site.caller.http.post("/mcp/full", json=request, headers=accept)).json()["result"]
+    if result.get("isError"):
+        raise Refusal(result["content"][0]["text"])
+    return {row["host"] for row in result["structuredContent"]["items"]}
+
+
 Feature = Callable[[Site, Scope], Awaitable[set[str]]]
 
 FEATURES: Final[list[Feature]] = [
@@ -172,17 +292,106 @@ FEATURES: Final[list[Feature]] = [
     exclusion,
     port_exclusion,
     rate_limit,
+    run,
+    rerun,
+    schedule,
+    trigger_on_hosts,
+    trigger_on_runs,
+    inventory_lists,
+    report,
+    run_and_job_lists,
+    job_cancellation,
+    mcp,
 ]
+
+
+async def check_feature(site: Site, feature: Feature) -> None:
+    for form, expected in FORMS:
+        assert await feature(site, site.fill(form)) == expected, form
+    for form, message in MISTAKES:
+        with pytest.raises((Refusal, Refused, ApiError)) as refused:
+            await feature(site, site.fill(form))
+        assert message in str(refused.value), form
 
 
 @pytest.mark.parametrize("feature", FEATURES)
 async def test_feature_takes_every_form_of_scope(site: Site, feature: Feature) -> None:
-    for form, expected in FORMS:
-        assert await feature(site, site.fill(form)) == expected, form
-    for form, message in MISTAKES:
-        with pytest.raises((Refusal, Refused)) as refused:
-            await feature(site, site.fill(form))
-        assert message in str(refused.value), form
+    await check_feature(site, feature)
+
+
+@pytest.mark.slow
+async def test_cli_console_and_sdk_take_every_form_of_scope(site: Site, tmp_path: Path) -> None:
+    async def cli(_site: Site, scope: Scope) -> set[str]:
+        options = [f"--{name}={value}" for name, values in scope.as_query().items() for value in values]
+        result = await terminal.run("finding", "list", "--json", *options)
+        if result.code:
+            raise Refusal(result.err + result.out)
+        return {row["host"] for row in json.loads(result.out)["items"]}
+
+    async def sdk(_site: Site, scope: Scope) -> set[str]:
+        return await asyncio.to_thread(lambda: {each.host for each in client.findings(scope=scope)})
+
+    async def console_list(_site: Site, scope: Scope) -> set[str]:
+        response = await console.http.get("/inventory", params={**scope.as_query(), "_csv": "1"})
+        if response.is_error:
+            raise Refusal(text_of(response))
+        return {row["Host"] for row in csv.DictReader(io.StringIO(response.text.lstrip("\ufeff")))}
+
+    async with served(site.api.app) as url, signed_in(site.api, site.caller.workspace_id) as console:
+        terminal = Terminal(url, site.caller.key, tmp_path, site.api.settings)
+        with Client(url, site.caller.key) as client:
+            for feature in (cli, sdk, console_list):
+                await check_feature(site, feature)
+        await site.send("PUT", "/definitions", {"definition": DEFINITION})
+        for form, expected in FORMS:
+            fields = {name: ", ".join(values) for name, values in site.fill(form).as_query().items()}
+            page = await console.submit("/runs/new", fields | {"definition": "look"})
+            assert await list_scanned(site, page.url.path.rpartition("/")[2]) == expected, form
+
+
+async def test_target_list_has_the_targets_that_contain_the_hosts(site: Site) -> None:
+    for query, expected in (
+        ({"tag": ["retail", "unstable"]}, {"shop.test", "dev.lab.test"}),
+        ({"target": ["lab.test"]}, {"lab.test"}),
+        ({"host": ["ci.dev.lab.test", "127.0.0.3"]}, {"lab.test", "dev.lab.test", "127.0.0.2/31"}),
+        ({"project": ["data"]}, {"shop.test", "lab.test"}),
+    ):
+        assert {row["value"] for row in (await site.send("GET", "/targets", **query))["items"]} == expected
+
+
+async def test_run_of_whole_targets_is_listed_for_each_of_their_hosts(site: Site) -> None:
+    await start(site, Scope(targets=["lab.test"]), name="lab")
+    await start(site, Scope(tags=["retail"]), name="shop")
+
+    for query in ({"host": "db.lab.test"}, {"tag": "unstable"}, {"target": "lab.test"}):
+        assert [row["name"] for row in (await site.send("GET", "/runs", **query))["items"]] == ["lab"]
+
+
+async def test_hosts_of_targets_that_were_never_scanned_can_be_selected(site: Site) -> None:
+    await site.send("POST", "/targets/import", {"format": "csv", "text": "new.test\n127.0.1.0/28"})
+    scope = Scope(hosts=["new.test", "127.0.1.9", "127.0.1.4/31"])
+
+    assert await run(site, scope) == {"new.test", "127.0.1.9", "127.0.1.4", "127.0.1.5"}
+    with pytest.raises(Refusal, match=r"host\.not_found"):
+        await run(site, Scope(hosts=["undiscovered.new.test"]))
+
+
+async def test_scope_of_a_deleted_target_or_project_matches_nothing(site: Site) -> None:
+    scope = {"targets": ["shop.test"], "projects": ["data"]}
+    body = {"name": "nightly", "definition": DEFINITION, "scope": scope, "cron": "@yearly"}
+    path = f"/schedules/{(await site.send('POST', '/schedules', body))['id']}"
+    stored = await site.pool.fetchval("SELECT run -> 'scope' FROM schedules")
+    await site.send("DELETE", f"/targets/{stored['targets'][0]}")
+    await site.send("DELETE", f"/projects/{site.ids['data']}")
+    await site.send("POST", "/targets", {"value": "shop.test"})
+
+    fired = await site.send("POST", f"{path}/run")
+
+    assert (fired["outcome"], fired["reason"].partition(":")[0]) == ("skipped", "run.no_target")
+    shown = Scope(**(await site.send("GET", path))["run"]["scope"])
+    assert str(shown) == "target shop.test (deleted), project data (deleted)"
+    matches = "SELECT count(*) FROM targets WHERE runlane_in_scope($1, workspace_id, network_id, value)"
+    assert await site.pool.fetchval(matches, stored) == 0
 
 
 SEVERITIES: Final = dict.fromkeys(HOSTS, "low") | dict.fromkeys(SHOP, "high") | {"lab.test": "critical"}

@@ -266,8 +266,12 @@ async def _buffered_firing(harness: RunHarness) -> ScenarioResult:
         "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
         harness.workspace_id,
     )
-    run = {"definition": definition, "targets": [str(target_id)], "config": {}, "priority": "normal"}
-    run |= {"tags": []}
+    run = {
+        "definition": definition,
+        "scope": {"targets": [str(target_id)]},
+        "config": {},
+        "priority": "normal",
+    }
     schedule_id = await harness.value(
         "INSERT INTO schedules (workspace_id, name, run, spec) VALUES ($1, 'recorded', $2, $3) RETURNING id",
         harness.workspace_id, run, spec,

@@ -74,7 +74,7 @@ class ApiHarness:
 
     async def start_run(self, caller: Caller, target: str) -> str:
         """Start a discovery run and return its id."""
-        body = {"definition": "domain_discovery", "targets": [target]}
+        body = {"definition": "domain_discovery", "scope": {"targets": [target]}}
         response = await caller.http.post("/v1/runs", json=body)
         assert response.status_code == 202, response.text
         return str(response.json()["run_id"])

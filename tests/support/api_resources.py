@@ -108,7 +108,7 @@ async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str
         assert response.is_success, (path, response.text)
         created = response.json()
         ids[name] = str(created[name] if name in created else created["id"])
-    schedule = {"name": "tenants", "every_s": 3_600, "definition": DEFINITION, "targets": [target]}
+    schedule = {"name": "tenants", "every_s": 3_600, "definition": DEFINITION, "scope": {"targets": [target]}}
     response = await caller.http.post("/v1/schedules", json=schedule)
     ids["schedule_id"] = response.json()["id"]
     sent = await caller.http.post(f"/v1/integrations/{ids['integration_id']}/test")

@@ -126,7 +126,9 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
         QueueQuery,
         [
             "search",
+            "target",
             "host",
+            "tag",
             "severity",
             "status",
             "assignee",

@@ -36,8 +36,8 @@ from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
-from api.inventory.schemas import FindingQuery, Host, InventoryQuery, ScopeQuery, Screenshot, Service
-from api.schemas import ReasonRequest
+from api.inventory.schemas import EntryQuery, FindingQuery, Host, InventoryQuery, Screenshot, Service
+from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.hosts import format_endpoint
 from runlane.db.crud import require_found
 from runlane.inventory import counts, queries
@@ -46,7 +46,7 @@ from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
-_SEARCH_FIELDS: Final = ("search", "port", "product", "technology")
+_SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
 
@@ -165,7 +165,7 @@ async def _list_view(
             technology=lambda service: [re.sub(r" \d\S*$", "", name) for name in service.technologies],
         )
     tabs = [
-        Link(route.label, with_query(route.path, **get_filters(context, ScopeQuery)))
+        Link(route.label, with_query(route.path, **get_filters(context, EntryQuery)))
         for route in filter(None, map(find_route, NAVIGATION["Inventory"]))
     ]
     return View(
@@ -338,7 +338,7 @@ def _describe_certificate(tls: Mapping[str, object]) -> Facts:
 
 async def _load_related(context: Context, **filters: object) -> list[Block]:
     findings = await rest.list_findings(context.access, validate(FindingQuery, {**filters, "limit": 10}))
-    screenshots = await rest.list_screenshots(context.access, validate(ScopeQuery, {**filters, "limit": 3}))
+    screenshots = await rest.list_screenshots(context.access, validate(EntryQuery, {**filters, "limit": 3}))
     more = Link("All findings", with_query("/findings", **filters))
     return [
         Table(findings.items, FINDING_COLUMNS, title="Open findings", more=more),
@@ -353,13 +353,13 @@ def _thumbnail(screenshot: Screenshot) -> Thumbnail:
 
 @page("/screenshots", Scope.INVENTORY_READ, "Screenshots")
 async def list_screenshots(context: Context) -> View:
-    query = context.query(ScopeQuery)
+    query = context.query(EntryQuery)
     found = await rest.list_screenshots(context.access, query)
     empty = "No screenshots yet. Select “Take screenshots” when you start a run."
     gallery = Gallery([_thumbnail(each) for each in found.items], empty)
     return View(
         "Screenshots",
-        [Filters(ScopeQuery, _SEARCH_FIELDS), gallery, Pager(found.next)],
+        [Filters(EntryQuery, _SEARCH_FIELDS), gallery, Pager(found.next)],
         tabs=run_tabs(query.run),
     )
 

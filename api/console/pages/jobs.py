@@ -39,7 +39,7 @@ from api.dependencies import JobReader
 from api.jobs import routes as rest
 from api.jobs.schemas import AttemptDetail, CancelJobs, Job, JobDiagnosis, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
-from api.schemas import ReasonRequest
+from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.hosts import format_endpoint
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
 from runlane.registry.runs import queries, rerun
@@ -75,7 +75,7 @@ def rerun_responder(context: Context) -> RerunResponder:
 async def list_jobs(context: Context) -> View:
     query = context.query(JobQuery)
     found = await rest.list_jobs(context.access, query)
-    filters = Filters(JobQuery, ["tool", "status", "retried"])
+    filters = Filters(JobQuery, ["tool", "status", "retried", *ScopeParams.model_fields])
     filters = await add_counts(
         context, filters, queries.list_jobs, tool=lambda job: [job.tool_id], status=lambda job: [job.status]
     )

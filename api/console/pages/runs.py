@@ -34,6 +34,7 @@ from api.jobs.schemas import JobQuery, StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
+from api.schemas import ScopeParams
 from runlane.core import names
 from runlane.inventory import counts
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority
@@ -77,7 +78,7 @@ async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column
 @page("/runs", Scope.RUNS_READ, "Runs")
 async def list_runs(context: Context) -> View:
     found = await rest.list_runs(context.access, context.query(RunQuery))
-    filters = Filters(RunQuery, ["name", "status", "since"])
+    filters = Filters(RunQuery, ["name", "status", "since", *ScopeParams.model_fields])
     filters = await add_counts(context, filters, queries.list_runs, status=lambda run: [run.status])
     table = Table(
         found.items,

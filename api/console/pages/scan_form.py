@@ -1,22 +1,22 @@
 """The console form that starts a run. The form for schedules uses the same fields."""
 
-from collections.abc import Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Annotated, Final, cast
-from uuid import UUID
 
 import pydantic
 from fastapi import Response
 
-from api.console.forms import Done, Field, Form, blame, invalid_fields, validate
+from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
 from api.console.pages.scope import load_network_field
 from api.console.routing import Context, action
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
-from api.runs.schemas import NewRun, StartQuery
-from api.schemas import Name, NetworkRef, Printable, RequestModel
+from api.runs.schemas import NewRun, RunOptions, StartQuery
+from api.schemas import Name, NetworkRef, Printable, ScopeParams
 from api.workers.routes import list_workers
+from runlane.core.names import is_uuid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
@@ -35,10 +35,9 @@ SHARED_OPTIONS: Final = frozenset({"ports", "resolver", "default_logins", "intru
 """The form's fields that are options of every step."""
 
 
-class ScanOptions(RequestModel):
+class ScanOptions(ScopeParams):
     """The extra fields that the console's scan form offers in addition to those of the REST API."""
 
-    hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=1000)
     network: NetworkRef = None
     ports: Annotated[Printable, pydantic.Field(max_length=2000)] | None = None
     resolver: Name | None = None
@@ -47,7 +46,7 @@ class ScanOptions(RequestModel):
     screenshots: bool = False
 
 
-class ScanForm(NewRun, ScanOptions):
+class ScanForm(RunOptions, ScanOptions):
     pass
 
 
@@ -71,9 +70,10 @@ async def load_scan_fields(context: Context) -> list[Field]:
         Field("default_logins", "Try default passwords", "Failed sign-ins can lock accounts."),
         Field("intrusive", "Intrusive scan", "Tries exploits and follows unknown links. May change targets."),
     ]
+    target, *others = scope_fields()
     return [
-        Field("hosts", "Targets", "Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
-        Field("tags", "Target tags", ""),
+        replace(target, help="Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
+        *others,
         Field(
             "definition",
             "Definition",
@@ -90,28 +90,25 @@ async def load_scan_fields(context: Context) -> list[Field]:
     ]
 
 
-async def resolve_scan(
-    context: Context, body: ScanForm, known: Mapping[UUID, str] | None = None
-) -> dict[str, object]:
+async def resolve_scan(context: Context, body: ScanForm, shown: Collection[str] = ()) -> dict[str, object]:
     """Convert the submitted scan form to the fields of a request to start a run.
 
-    This also creates a scan target for each entered host that does not have one yet. `known` has the
-    values of the targets that the form showed, by id. These keep their networks.
+    This also creates each entered target that does not exist yet. The targets that the form had `shown` keep
+    their networks.
     """
-    if not (body.hosts or body.tags):
-        raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
-    access, known = context.access, known or {}
-    ids = {target_id for target_id, value in known.items() if value in body.hosts}
-    for host in (host for host in body.hosts if host not in known.values()):
-        with blame("hosts"):
-            target = await targets.find_target(access.conn, access.workspace_id, host, body.network)
+    if not body.scope:
+        raise invalid_fields({"target": "Enter at least one target, host, tag or project."})
+    access, entries = context.access, [text for text in body.target if text in shown or is_uuid(text)]
+    for text in (text for text in body.target if text not in entries):
+        with blame("target"):
+            target = await targets.find_target(access.conn, access.workspace_id, text, body.network)
         if target is None:
             access.principal.require(Scope.TARGETS_WRITE)
             target = await targets.create_target(
-                access.conn, access.workspace_id, host, body.network, access.actor
+                access.conn, access.workspace_id, text, body.network, access.actor
             )
-        ids.add(target.id)
-    values: dict[str, object] = {"targets": sorted(ids)}
+        entries.append(str(target.id))
+    values: dict[str, object] = {"scope": body.scope.as_json() | {"targets": entries}}
     if options := body.model_dump(include=set(SHARED_OPTIONS), exclude_defaults=True):
         values["config"] = {"*": options}
     if body.screenshots:
@@ -136,7 +133,7 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
 @action("/runs/new", Scope.RUNS_WRITE, "Start run", "primary")
 async def start_scan(context: Context) -> Form:
     async def submit(body: ScanForm) -> object:
-        first, *others = (*body.hosts, *body.tags) or ("",)
+        first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
         run = validate(NewRun, await resolve_scan(context, body) | {"name": name})
         started = await start_run(
@@ -144,5 +141,5 @@ async def start_scan(context: Context) -> Form:
         )
         return started if isinstance(started, Response) else Done("Run started.", f"/runs/{started.run_id}")
 
-    text = "Enter targets, or select existing ones by tag or group. New targets are added to the workspace."
+    text = "Enter targets, hosts, tags or projects. New targets are added to the workspace."
     return Form(text, submit, model=ScanForm, fields=await load_scan_fields(context))

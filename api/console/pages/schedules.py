@@ -1,6 +1,6 @@
 """Console pages for schedules and the history of the runs that they started or skipped."""
 
-from collections.abc import Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import time
 from functools import partial
@@ -13,7 +13,6 @@ from api.console.components import Column, Facts, Link, Mono, Pager, Status, Tab
 from api.console.formatting import duration, humanize
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
 from api.console.pages.scan_form import SHARED_OPTIONS, ScanForm, load_scan_fields, resolve_scan
-from api.console.pages.targets import link_targets
 from api.console.routing import Context, action, page
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.dependencies import PageQuery
@@ -21,7 +20,6 @@ from api.schedules import routes as rest
 from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, ScheduleUpdate, ZoneName
 from api.schemas import ReasonRequest
 from runlane.core.schedule_spec import Overlap
-from runlane.inventory.targets.service import get_target_values
 from runlane.workspaces.api_keys import Scope
 
 _CUSTOM: Final = "custom"
@@ -51,12 +49,12 @@ async def _load_fields(context: Context) -> list[Field]:
     ]
 
 
-async def _resolve(context: Context, body: ScheduleForm, known: Mapping[UUID, str]) -> dict[str, Any]:
+async def _resolve(context: Context, body: ScheduleForm, shown: Collection[str]) -> dict[str, Any]:
     """Convert the form to the fields of a REST request."""
     if body.repeat == _CUSTOM and not body.cron:
         raise invalid_fields({"cron": "This is required."})
     cron = {_CUSTOM: body.cron, _UNCHANGED: None}.get(body.repeat, to_cron(body.repeat, body.at))
-    values = await resolve_scan(context, body, known) | {"cron": cron}
+    values = await resolve_scan(context, body, shown) | {"cron": cron}
     return {name: value for name, value in values.items() if name in ScheduleUpdate.model_fields}
 
 
@@ -93,8 +91,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Timing": _timing(schedule),
         "Next run": schedule.next_firings[:1],
         "Definition": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
-        "Targets": await link_targets(context, run.targets),
-        "Tags": run.tags,
+        "Scope": str(run.scope),
         "If the last run is unfinished": humanize(schedule.spec.overlap),
         "Ends": schedule.spec.ends_at,
         "Created by": schedule.created_by,
@@ -120,13 +117,13 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
 @action("/schedules/new", Scope.RUNS_WRITE, "Create schedule", "primary")
 async def create_schedule(context: Context) -> Form:
     async def submit(body: ScheduleForm) -> Done:
-        request = validate(NewSchedule, await _resolve(context, body, {}))
+        request = validate(NewSchedule, await _resolve(context, body, ()))
         schedule = await rest.create_schedule(context.access, request, Response())
         return Done("Schedule created.", f"/schedules/{schedule.id}")
 
     fields = await _load_fields(context)
     return Form(
-        "Tags and groups are resolved each time the run starts.", submit, model=ScheduleForm, fields=fields
+        "Tags and projects are evaluated each time the run starts.", submit, model=ScheduleForm, fields=fields
     )
 
 
@@ -134,13 +131,12 @@ async def create_schedule(context: Context) -> Form:
 async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     run, spec = schedule.run, schedule.spec
-    known = await get_target_values(context.access.conn, context.access.workspace_id, run.targets)
     shared = run.config.get("*", {})
 
     async def submit(body: ScheduleForm) -> None:
         if body.definition == _UNCHANGED:
             body = body.model_copy(update={"definition": run.definition})
-        changes = await _resolve(context, body, known)
+        changes = await _resolve(context, body, run.scope.targets)
         options = {name: value for name, value in shared.items() if name not in SHARED_OPTIONS}
         changes["config"] = run.config | {"*": options | changes["config"].get("*", {})}
         await rest.update_schedule(
@@ -152,10 +148,10 @@ async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
         **{name: shared.get(name) for name in SHARED_OPTIONS},
         **run.model_dump(),
         **spec.model_dump(),
+        **run.scope.as_query(),
         "name": schedule.name,
         "repeat": repeat,
         "at": at,
-        "hosts": list(known.values()),
         "definition": run.definition if isinstance(run.definition, str) else _UNCHANGED,
     }
     fields = [Field("version", kind="hidden", default=schedule.version)]

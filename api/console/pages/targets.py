@@ -30,6 +30,7 @@ from api.statistics.schemas import TargetSummary, WorkspaceSummary
 from api.targets import routes as rest
 from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
+from runlane.inventory import scopes
 from runlane.inventory.statistics.summaries import get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import count_assets, get_target_values
@@ -43,7 +44,7 @@ async def link_targets(context: Context, ids: Collection[UUID]) -> list[Link]:
 
 
 def _scan_path(target: Target) -> str:
-    return with_query("/runs/new", hosts=target.value, network=target.network_id)
+    return with_query("/runs/new", target=target.value, network=target.network_id)
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
@@ -103,7 +104,9 @@ async def list_targets(context: Context) -> View:
     columns = await load_target_columns(context, found.items)
     networks = await load_networks(context)
     filters = Filters(
-        TargetQuery, ["search", "tag", *(["network"] if networks else [])], choices={"network": networks}
+        TargetQuery,
+        ["search", "host", "tag", "project", *(["network"] if networks else [])],
+        choices={"network": networks},
     )
     filters = await add_counts(context, filters, service.list_targets, tag=lambda target: target.tags)
     empty = "No targets yet. Add the domains, addresses and networks that you want to scan."
@@ -175,7 +178,8 @@ async def edit_tags(context: Context, target_id: UUID) -> Form:
         removed = sorted(set(target.tags) - {tag.lower() for tag in body.add})
         if body.add or removed:
             await rest.update_target_tags(
-                context.access, UpdateTagsRequest(targets=[target_id], add=body.add, remove=removed)
+                context.access,
+                UpdateTagsRequest(scope=scopes.Scope(targets=[str(target_id)]), add=body.add, remove=removed),
             )
 
     tags = Field("add", "Tags", "Separated by commas.", default=target.tags)

@@ -139,22 +139,18 @@ CAUSE_BULK: Final = "bulk"
 """The `cause` attribute of events from a bulk update."""
 
 
-_TARGET_FILTERS: Final = ("tags",)
-_ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
-_RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
-
 TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
-        "target.created": _TARGET_FILTERS,
-        "asset.discovered": _ASSET_FILTERS,
-        "asset.service.discovered": _ASSET_FILTERS,
-        "asset.port.opened": _ASSET_FILTERS,
-        "asset.url.discovered": _ASSET_FILTERS,
-        "asset.technology.detected": _ASSET_FILTERS,
-        "vulnerability.detected": (*_ASSET_FILTERS, "severity", "projects"),
-        "project.assets.added": (*_TARGET_FILTERS, "projects"),
-        "workflow.run.completed": _RUN_FILTERS,
-        "workflow.run.failed": _RUN_FILTERS,
+        "target.created": (),
+        "asset.discovered": ("tools",),
+        "asset.service.discovered": ("tools",),
+        "asset.port.opened": ("tools",),
+        "asset.url.discovered": ("tools",),
+        "asset.technology.detected": ("tools",),
+        "vulnerability.detected": ("tools", "severity"),
+        "project.assets.added": (),
+        "workflow.run.completed": ("definitions",),
+        "workflow.run.failed": ("definitions",),
     }
 )
-"""The filters of each event that can start a run. The run scans the targets of the event."""
+"""The filters of each event that can start a run, besides the scope."""

@@ -12,7 +12,6 @@ import typer
 from runlane.cli.client import Json, Query, get_field, open_client
 from runlane.cli.commands.inventory import (
     FINDING_COLUMNS,
-    Host,
     Product,
     Run,
     Technology,
@@ -22,7 +21,7 @@ from runlane.cli.commands.inventory import (
 )
 from runlane.cli.commands.rescans import retest_finding
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Sort, without_none
+from runlane.cli.options import JsonFlag, Limit, Sort, scope_query, with_scope, without_none
 from runlane.cli.output import (
     Column,
     Listing,
@@ -56,10 +55,7 @@ _FILTERS: Final[dict[str, object]] = {
     "exploited": Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
     "kind": Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
     "verdict": Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
-    "project": Annotated[str | None, typer.Option(help="Filter by project (name or ID).")],
-    "target": Annotated[str | None, typer.Option("--target", "-t", help="Filter by target (value or ID).")],
     "run": Run,
-    "host": Host,
     "port": Annotated[list[str] | None, typer.Option(help="Filter by ports, such as 80,443.")],
     "product": Product,
     "technology": Technology,
@@ -86,26 +82,24 @@ _NOT_FINDING_DETAILS: Final = (
 
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options in `_FILTERS`, and pass them to its first parameter as an API query."""
+    """Give a command the options of a scope and `_FILTERS`, as a query in its first parameter."""
 
     @wraps(command)
-    def run(**options: Any) -> None:
+    def run(scope: Json, **options: Any) -> None:
         # An empty value, as from an unset shell variable, is kept so that the API rejects it.
         filters = {name: value for name in _FILTERS if (value := options.pop(name)) not in (None, False, [])}
-        with open_client() as client:
-            if "target" in filters:
-                filters["target"] = client.resolve_target(filters["target"])
-            if "run" in filters:
+        if "run" in filters:
+            with open_client() as client:
                 filters["run"] = client.resolve("/v1/runs", filters["run"])
-        command(filters, **options)
+        command(filters | scope_query(scope), **options)
 
     _, *own = inspect.signature(command).parameters.values()
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-        for name, annotation in _FILTERS.items()
+        for name, annotation in {"scope": Json, **_FILTERS}.items()
     ]
     run.__signature__ = inspect.Signature([*own, *added])  # type: ignore[attr-defined]
-    return run
+    return with_scope(run)
 
 
 @app.command("list")

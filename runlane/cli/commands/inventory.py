@@ -7,10 +7,10 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import ApiClient, Json, Query, console_url, get_field, open_client
+from runlane.cli.client import ApiClient, Json, console_url, get_field, open_client
 from runlane.cli.commands import rescans
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import HostRef, JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import HostRef, JsonFlag, Limit, Reason, Sort, scope_query, with_scope, without_none
 from runlane.cli.output import (
     Column,
     Listing,
@@ -25,11 +25,9 @@ from runlane.cli.output import (
 )
 from runlane.cli.reports import SERVICE_COLUMNS
 
-Target = Annotated[str | None, typer.Option("--target", help="Filter by target (value or ID).")]
 Run = Annotated[
     str | None, typer.Option("--run", help="Show only entries that this run found (ID, ID suffix or @last).")
 ]
-Host = Annotated[str | None, typer.Option("--host", help="Filter by host name or address.")]
 Ports = Annotated[
     list[int] | None, typer.Option("--port", min=1, max=65_535, help="Filter by port. Repeatable.")
 ]
@@ -195,10 +193,10 @@ def download_screenshot(
 
 
 def _command(resource: _List) -> Callable[..., None]:
+    @with_scope
     def list_inventory(
-        target: Target = None,
+        scope: Json,
         run: Run = None,
-        host: Host = None,
         port: Ports = None,
         product: Product = None,
         technology: Technology = None,
@@ -207,23 +205,11 @@ def _command(resource: _List) -> Callable[..., None]:
         sort: Sort = None,
         as_json: JsonFlag = False,
     ) -> None:
-        query = _build_query(
-            target, run, port, host=host, product=product, technology=technology, title=title
-        )
-        print_list(Listing(resource.path, resource.columns, limit, sort, as_json), query)
+        query = scope_query(scope) | {"port": [str(each) for each in port or ()]}
+        texts = without_none(product=product, technology=technology, title=title)
+        if run is not None:
+            with open_client() as client:
+                texts["run"] = client.resolve("/v1/runs", run)
+        print_list(Listing(resource.path, resource.columns, limit, sort, as_json), {**query, **texts})
 
     return list_inventory
-
-
-def _build_query(
-    target: str | None, run: str | None, ports: list[int] | None, **filters: str | list[str] | None
-) -> Query:
-    query = {name: value for name, value in filters.items() if value is not None}
-    query["port"] = [str(port) for port in ports or ()]
-    if target is not None or run is not None:
-        with open_client() as client:
-            if target is not None:
-                query["target"] = client.resolve_target(target)
-            if run is not None:
-                query["run"] = client.resolve("/v1/runs", run)
-    return query

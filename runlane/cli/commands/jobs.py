@@ -18,6 +18,8 @@ from runlane.cli.options import (
     Reason,
     Sort,
     confirm_cancel,
+    scope_query,
+    with_scope,
     without_none,
 )
 from runlane.cli.output import (
@@ -25,6 +27,7 @@ from runlane.cli.output import (
     Listing,
     escape_controls,
     escape_lines,
+    format_scope,
     note,
     print_all,
     print_created,
@@ -66,7 +69,9 @@ ATTEMPT_DETAIL_COLUMNS = (
 
 
 @app.command("list")
+@with_scope
 def list_jobs(
+    scope: Json,
     run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
     tool: Annotated[str | None, typer.Option("--tool", help="Filter by tool.")] = None,
@@ -77,22 +82,18 @@ def list_jobs(
     worker: Annotated[
         str | None, typer.Option("--worker", help="Filter by scan worker (ID or ID suffix).")
     ] = None,
-    host: Annotated[str | None, typer.Option("--host", help="Filter by host (name or ID).")] = None,
     category: Annotated[str | None, typer.Option("--category", help="Filter by tool category.")] = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List jobs, newest first."""
-    query: dict[str, str | int | list[str]] = {"status": status or []}
+    query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
     query |= without_none(step=step, tool=tool, category=category, retried="true" if retried else None)
     for name, reference in {"run": run, "worker": worker}.items():
         if reference is not None:
             with open_client() as client:
                 query[name] = client.resolve(f"/v1/{name}s", reference)
-    if host is not None:
-        with open_client() as client:
-            query["host_id"] = client.resolve_host(host)
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
 
@@ -126,7 +127,9 @@ def _describe_records(summary: Json) -> list[tuple[str, object]]:
 
 
 @app.command("cancel")
+@with_scope
 def cancel(
+    scope: Json,
     job: Annotated[str | None, typer.Argument(help="Job ID, ID suffix or @last.")] = None,
     run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
@@ -139,7 +142,7 @@ def cancel(
 ) -> None:
     """Cancel one job or all matching unfinished jobs. This cannot be undone."""
     filters = without_none(run=run, step=step, tool=tool, status=status)
-    if (job is None) is (not filters):
+    if (job is None) is (not filters and not scope):
         raise CommandError("Specify either a job ID or filter options, but not both.", ExitCode.USAGE)
     with open_client() as client:
         if job is not None:
@@ -153,8 +156,10 @@ def cancel(
             return
         if run is not None:
             filters["run"] = client.resolve("/v1/runs", run)
-        confirm_cancel("job", filters, yes=yes)
-        operation = client.post(f"{PATH}/cancel", {**filters, "reason": reason}, idempotent=True)
+        confirm_cancel("job", filters | ({"scope": format_scope(scope)} if scope else {}), yes=yes)
+        operation = client.post(
+            f"{PATH}/cancel", {**filters, "scope": scope, "reason": reason}, idempotent=True
+        )
         if wait:
             operation = wait_for_operation(client, str(operation["id"]))
     print_operation(operation, as_json)

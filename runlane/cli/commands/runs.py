@@ -17,10 +17,11 @@ from runlane.cli.options import (
     Reason,
     RunId,
     Sort,
-    Tags,
-    Targets,
+    expand_target,
     new_run,
-    selection,
+    require_scope,
+    scope_query,
+    with_scope,
     without_none,
 )
 from runlane.cli.output import (
@@ -76,12 +77,12 @@ StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run s
 
 
 @app.command("start")
+@with_scope
 def start(
+    scope: Json,
     values: Annotated[
         list[str] | None, typer.Argument(metavar="[TARGET]...", help="Same as --target.")
     ] = None,
-    target: Targets = None,
-    tag: Tags = None,
     definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
     priority: Annotated[
@@ -91,10 +92,11 @@ def start(
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Start a run of the selected targets, groups and tags."""
-    target = [*(values or ()), *(target or ())]
+    """Start a run of the selected targets, hosts, tags and projects."""
+    if values:
+        scope["targets"] = [*map(expand_target, values), *scope_query(scope).get("target", ())]
     with open_client() as client:
-        body = new_run(definition, options) | selection(client, target, tag)
+        body = new_run(definition, options) | require_scope(scope)
         body["priority"] = priority
         if name:
             body["name"] = name
@@ -176,7 +178,9 @@ def diff(
 
 
 @app.command("list")
+@with_scope
 def list_runs(
+    scope: Json,
     status: Annotated[
         list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
     ] = None,
@@ -194,7 +198,7 @@ def list_runs(
     as_json: JsonFlag = False,
 ) -> None:
     """List runs, newest first."""
-    query: dict[str, str | int | list[str]] = {"status": status or []}
+    query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
     query |= without_none(
         kind=kind, name=name, started_by=started_by, since=parse_time(since), until=parse_time(until)
     )
@@ -257,9 +261,9 @@ def rerun(
 
 
 @app.command("plan")
+@with_scope
 def plan(
-    target: Targets = None,
-    tag: Tags = None,
+    scope: Json,
     definition: Definition = DEFAULT_DEFINITION,
     options: Options = None,
     strict: Annotated[
@@ -269,7 +273,7 @@ def plan(
 ) -> None:
     """Preview a run's jobs and worker capacity without starting it."""
     with open_client() as client:
-        body = new_run(definition, options) | selection(client, target, tag)
+        body = new_run(definition, options) | require_scope(scope)
         found = client.post(f"{PATH}?plan=true", body)
     if as_json:
         print_json(found)

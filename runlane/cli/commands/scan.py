@@ -5,20 +5,22 @@ from typing import Annotated
 
 import typer
 
-from runlane.cli.client import state_dir
+from runlane.cli.client import Json, state_dir
 from runlane.cli.commands.local import StateDir
-from runlane.cli.options import DEFAULT_DEFINITION, Allow, Definition, JsonFlag, Options
+from runlane.cli.options import DEFAULT_DEFINITION, Allow, Definition, JsonFlag, Options, with_scope
 from runlane.core.rate import MAX_RATE
 
 
+@with_scope
 def scan(
+    scope: Json,
     targets: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
-            metavar="TARGET...",
+            metavar="[TARGET]...",
             help="Domains, addresses, CIDRs, URLs, HOST:PORT, a file that lists them, or - for stdin.",
         ),
-    ],
+    ] = None,
     allow: Allow = None,
     ports: Annotated[
         list[str] | None,
@@ -87,6 +89,7 @@ def scan(
 ) -> None:
     """Scan hosts and show their findings and the changes since the last run.
 
+    Arguments become targets if necessary. --target, --host, --tag and --project select existing ones.
     Uses the running installation, or starts a local one for the duration of the run.
     Exit codes: 0 success, 7 the run failed or --fail-on cannot tell, 9 cancelled, 10 --fail-on matched.
     """
@@ -94,7 +97,8 @@ def scan(
     from runlane.cli.scan_request import parse_request
 
     request = parse_request(
-        targets,
+        targets or (),
+        scope=scope,
         allow=allow or (),
         ports=ports or (),
         resolver=resolver,

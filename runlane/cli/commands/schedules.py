@@ -13,16 +13,16 @@ from runlane.cli.options import (
     Options,
     Reason,
     Sort,
-    Tags,
-    Targets,
     new_run,
     parse_options,
     read_definition,
-    selection,
+    require_scope,
+    with_scope,
 )
 from runlane.cli.output import (
     Column,
     Listing,
+    format_scope,
     print_created,
     print_fields,
     print_json,
@@ -36,7 +36,7 @@ PATH: Final = "/v1/schedules"
 COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("CRON", "spec.cron"),
     Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_firings"),
-    Column("PAUSED", "paused_at"), Column("BY", "created_by"),
+    Column("SCOPE", "run.scope"), Column("PAUSED", "paused_at"), Column("BY", "created_by"),
 )  # fmt: skip
 HISTORY_COLUMNS = (
     Column("DUE", "due_at"), Column("OUTCOME", "outcome"), Column("RUN", "run_id"),
@@ -47,10 +47,10 @@ ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
 
 
 @app.command("create")
+@with_scope
 def create(
     name: Annotated[str, typer.Argument(help="Schedule name, unique in the workspace.")],
-    target: Targets = None,
-    tag: Tags = None,
+    scope: Json,
     definition: Definition = DEFAULT_DEFINITION,
     cron: Annotated[
         str | None, typer.Option("--cron", help="Five-field cron expression, or a shortcut such as @daily.")
@@ -74,17 +74,17 @@ def create(
     body: Json = {"name": name, "time_zone": time_zone, "overlap": overlap, "priority": priority}
     body |= {key: value for key, value in changes.items() if value is not None}
     with open_client() as client:
-        body |= new_run(definition, options) | selection(client, target, tag)
+        body |= new_run(definition, options) | require_scope(scope)
         created = client.post(PATH, body, idempotent=True)
     _print(created, as_json)
 
 
 @app.command("update")
+@with_scope
 def update(
     schedule: ScheduleId,
+    scope: Json,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
-    target: Targets = None,
-    tag: Tags = None,
     definition: Annotated[
         str | None, typer.Option("--definition", "-d", help="Definition name or @file.")
     ] = None,
@@ -113,9 +113,9 @@ def update(
         body["definition"] = read_definition(definition)
     if options:
         body["config"] = parse_options(options)
+    if scope:
+        body["scope"] = scope
     with open_client() as client:
-        if target or tag:
-            body |= selection(client, target, tag)
         result = client.patch(f"{PATH}/{client.resolve_name(PATH, schedule)}", body)
     _print(result, as_json)
 
@@ -190,6 +190,7 @@ def _print(found: Json, as_json: bool) -> None:
         return
     spec = found["spec"] if isinstance(found["spec"], dict) else {}
     shown = [("ID", found["id"]), ("NAME", found["name"])]
+    shown.append(("SCOPE", format_scope(get_field(found, "run", Json)["scope"])))
     shown += [(key.upper(), value) for key, value in spec.items() if value is not None]
     print_fields(
         [

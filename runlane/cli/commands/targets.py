@@ -7,7 +7,7 @@ import typer
 
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort, Targets, selection
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, require_scope, scope_query, with_scope
 from runlane.cli.output import (
     Column,
     Listing,
@@ -80,12 +80,10 @@ def import_file(
 
 
 @app.command("tag")
+@with_scope
 def tag(
     tags: Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")],
-    target: Targets = None,
-    of_tag: Annotated[
-        list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")
-    ] = None,
+    scope: Json,
     as_json: JsonFlag = False,
 ) -> None:
     """Add or remove tags on the selected targets."""
@@ -94,20 +92,21 @@ def tag(
         "remove": [each[1:] for each in tags if each.startswith("^")],
     }
     with open_client() as client:
-        result = client.post("/v1/targets/tags", body | selection(client, target, of_tag))
+        result = client.post("/v1/targets/tags", body | require_scope(scope))
     print_result(result, f"Targets updated: {result['changed']}.", as_json=as_json)
 
 
 @app.command("list")
+@with_scope
 def list_targets(
-    tag: Annotated[list[str] | None, typer.Option("--tag", help="Require this tag. Repeatable.")] = None,
+    scope: Json,
     network: Network = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List targets."""
-    query: dict[str, str | int | list[str]] = {"tag": tag} if tag else {}
+    query: dict[str, str | int | list[str]] = {**scope_query(scope)}
     if network:
         query["network"] = network
     print_list(Listing("/v1/targets", COLUMNS, limit, sort, as_json), query)

@@ -37,7 +37,6 @@ job_histories = table(
     required("exclusions", JSONB, default="'[]'"),  # Objects with a kind and a value, for this run only.
     nullable("rate_per_s", sa.Integer),  # A rate limit for this run only.
     required("is_exact", sa.Boolean, default="false"),  # Subdomains of the targets are not scanned.
-    nullable("host", sa.Text),  # If set, no other asset is scanned.
     nullable("port", sa.Integer),  # If set, no other service is scanned.
     nullable("rescan_of", sa.Uuid),  # The asset or finding that the run checks again.
     required("priority", sa.SmallInteger, default="2"),
@@ -68,10 +67,24 @@ run_targets = table(
     required("run_id", sa.Uuid),
     required("target_id", sa.Uuid),
     required("is_new", sa.Boolean, default="false"),  # Its initial assets have not been created yet.
+    required("is_partial", sa.Boolean, default="false"),  # Only its hosts in `run_hosts` are scanned.
     sa.PrimaryKeyConstraint("run_id", "target_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     index("run_targets_new", "run_id, target_id", where="is_new"),
+)
+
+# A host that a run selected by itself, and not as part of a whole target.
+run_hosts = table(
+    "run_hosts",
+    required("id", sa.Uuid, default="uuidv7()"),
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("target_id", sa.Uuid),
+    required("host", sa.Text),
+    sa.PrimaryKeyConstraint("run_id", "target_id", "host"),
+    unique("run_id", "id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
 )
 
 # A step of a run.

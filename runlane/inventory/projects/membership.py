@@ -206,15 +206,17 @@ WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
 
 def _queue_triggers_sql(members: str, condition: str = "") -> str:
     return f"""
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
-SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id,
+                              host)
+SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id,
+       a.value
 FROM {members}
 JOIN projects p ON p.id = m.project_id
 JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
 CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
+WHERE {TRIGGER_EVENT_SQL} = $2 AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
   AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
                   WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
@@ -225,7 +227,7 @@ _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
     "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
 )
 
-# Triggers without a `projects` filter are queued when the finding is merged.
+# Triggers whose scope has no projects are queued when the finding is merged.
 _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
   SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
@@ -234,7 +236,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
   CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
   LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
   WHERE v.workspace_id = $1) m""",
-    f"""AND o.entry ? 'projects'
+    f"""AND o.entry -> 'scope' ? 'projects'
   AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
 )
 

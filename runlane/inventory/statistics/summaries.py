@@ -114,7 +114,8 @@ FROM taken q CROSS JOIN LATERAL (
 _NEEDS_RECOUNT: Final = """excluded.invalidations > 0
   AND s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0"""
 
-# The latest values win, so run order does not matter. An import, rescan or retest is never the last run.
+# The latest values win, so run order does not matter.
+# An import or a run of single hosts is never the last run.
 _RECORD_RUNS: Final = f"""
 INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
   invalidations)
@@ -124,7 +125,8 @@ SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, target_id)
 JOIN job_histories r ON r.workspace_id = e.workspace_id AND r.id = e.run_id
 LEFT JOIN LATERAL (SELECT r.id, r.status, r.created_at, r.closed_at) h
-  ON r.rescan_of IS NULL AND r.kind <> 'import'
+  ON r.kind <> 'import'
+  AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = r.id AND target_id = e.target_id AND is_partial)
 ORDER BY e.workspace_id, e.target_id, h.created_at DESC NULLS LAST, h.id DESC
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   last_run_id = CASE WHEN (excluded.last_run_at, excluded.last_run_id) < (s.last_run_at, s.last_run_id)
@@ -238,7 +240,7 @@ SELECT DISTINCT ON (t.workspace_id, t.id) t.workspace_id, t.id, h.id, h.created_
        max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY t.workspace_id, t.id)
 FROM targets t
 LEFT JOIN run_targets r ON r.workspace_id = t.workspace_id AND r.target_id = t.id
-LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id AND h.rescan_of IS NULL
+LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id AND NOT r.is_partial
   AND h.kind <> 'import'
 WHERE t.deleted_at IS NULL
 ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC

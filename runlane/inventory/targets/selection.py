@@ -1,62 +1,95 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Selection of the targets that a run or schedule scans, by id, by group or by tag.
+"""Selection of the targets and hosts of a resolved scope, for runs and for lists.
 
-When a run starts, its targets are looked up entirely in SQL, so even 100,000 targets are never loaded into
-memory.
+When a run starts, they are looked up entirely in SQL, so even 100,000 targets are never loaded into memory.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import ColumnElement, FromClause, false, func, literal, or_, select, true
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.core.addresses import parse_address
+from runlane.db import containment, query
 from runlane.db.connection import Connection
+from runlane.db.query import Condition
+from runlane.db.tables import assets, project_assets, targets
+from runlane.inventory.scopes import Scope, is_pattern
 
-
-@dataclass(frozen=True, slots=True)
-class TargetSelection:
-    """The targets to scan, selected by id, by group or by tag. Deleted targets never match."""
-
-    targets: Sequence[UUID] = ()
-    tags: Sequence[str] = ()
+CIDR_SIZE: Final = (
+    "1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))"
+)
+"""SQL for the number of addresses in the `value` of a CIDR target."""
 
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """A SQL subquery that selects scan targets, with its parameter values. It yields a `target_id` column.
+    """A SQL query for what a run scans, with its parameters other than `$workspace_id`.
 
-    The statement that embeds `query` must bind `$1` to the workspace id, and `$3`, `$4`, ... to `values`. The
-    subquery does not use `$2`, so that parameter is free for the statement's own use.
-
-    If `cte` is set, the subquery depends on it, and the statement must begin with `WITH dequeued AS (<cte>)`.
+    It yields distinct rows of `target_id` and `host`. The host is NULL for a whole target.
+    If `cte` is set, the query depends on it, and the statement must begin with `WITH dequeued AS (<cte>)`.
     """
 
     query: str
-    values: tuple[object, ...]
+    params: Mapping[str, object]
     cte: str | None = None
 
 
-def targets_by_id_sql(ids: str) -> str:
-    """Return a query for the existing targets of workspace `$1` whose ids are in the SQL array `ids`."""
+def targets_by_id_sql(ids: str, workspace: str = "$1") -> str:
+    """Return a query for a workspace's existing targets whose ids are in the SQL array `ids`."""
     # OFFSET 0 forces one lookup by id each. The planner expects a new workspace to have a single target, and
     # would otherwise compare each of the workspace's targets with each id.
     return f"""
 SELECT t.* FROM (SELECT DISTINCT unnest({ids}::uuid[]) ORDER BY 1) AS wanted (id)
 CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted.id OFFSET 0) AS t
-WHERE t.workspace_id = $1 AND t.deleted_at IS NULL"""
+WHERE t.workspace_id = {workspace} AND t.deleted_at IS NULL"""
 
 
-_BY_ID: Final = f"SELECT id AS target_id FROM ({targets_by_id_sql('{value}')}) chosen\n"
-
-_BY_TAG: Final = """
-SELECT id AS target_id FROM targets
-WHERE workspace_id = $1 AND tags && {value}::text[] AND deleted_at IS NULL
+_BY_ID: Final = f"""
+SELECT id AS target_id, NULL::text AS host FROM ({targets_by_id_sql("$targets", "$workspace_id")}) chosen
 """
 
+_BY_TAG: Final = """
+SELECT id, NULL FROM targets
+WHERE workspace_id = $workspace_id AND tags && $tags::text[] AND deleted_at IS NULL
+"""
+
+
+def _with_target_sql(hosts: str) -> str:
+    return f"""
+SELECT t.id, h.value FROM ({hosts}) h,
+  LATERAL (SELECT id FROM {containment.containing_sql("h")} c ORDER BY path DESC LIMIT 1) t
+"""
+
+
+# A target that was never scanned has no hosts in the inventory yet.
+_BY_HOST: Final = _with_target_sql(f"""
+SELECT workspace_id, path, value FROM assets
+  WHERE workspace_id = $workspace_id AND value = ANY ($hosts::text[])
+UNION SELECT workspace_id, path, value FROM assets
+  WHERE workspace_id = $workspace_id AND $patterns::jsonb <> '[]' AND runlane_is_listed($patterns, value)
+    AND gone_at IS NULL
+UNION SELECT workspace_id, path, value FROM targets
+  WHERE workspace_id = $workspace_id AND kind <> 'cidr'
+    AND (value = ANY ($hosts) OR $patterns <> '[]' AND runlane_is_listed($patterns, value))
+UNION SELECT workspace_id, runlane_path(network_id, host(address)), host(address)
+  FROM (SELECT * FROM targets WHERE workspace_id = $workspace_id AND deleted_at IS NULL
+          AND CASE kind WHEN 'cidr' THEN value::inet && ANY ($ranges::text[]::inet[]) END OFFSET 0) t,
+    generate_series(0, ({CIDR_SIZE}) - 1) n, LATERAL (SELECT host(value::inet + n)::inet AS address) a
+  WHERE address <<= ANY ($ranges::text[]::inet[])""")
+
+_BY_PROJECT: Final = _with_target_sql("""
+SELECT a.* FROM project_assets m, LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
+WHERE m.workspace_id = $workspace_id AND m.project_id = ANY ($projects::uuid[])""")
+
 _BY_RUN: Final = """
-SELECT r.target_id FROM run_targets r
-JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
-WHERE r.workspace_id = $1 AND r.run_id = $3
+SELECT t.id AS target_id, r.host FROM (
+  SELECT target_id, NULL AS host FROM run_targets WHERE run_id = $copied_id AND NOT is_partial
+  UNION ALL SELECT target_id, host FROM run_hosts WHERE run_id = $copied_id) r
+JOIN targets t ON t.workspace_id = $workspace_id AND t.id = r.target_id AND t.deleted_at IS NULL
 """
 
 # One lookup by id each, as in `targets_by_id_sql`.
@@ -66,18 +99,26 @@ WHERE (SELECT t.workspace_id = $1 AND t.deleted_at IS NULL FROM targets t WHERE 
 """
 
 
-def source_from_selection(selection: TargetSelection) -> TargetSource:
-    """Build a SQL query for the ids of the targets that are selected by id, group or tag."""
-    parts: list[tuple[str, list[UUID] | list[str]]] = [(_BY_ID, list(selection.targets))]
-    if selection.tags:
-        parts.append((_BY_TAG, list(selection.tags)))
-    sql = "UNION".join(part.format(value=f"${number}") for number, (part, _) in enumerate(parts, 3))
-    return TargetSource(sql, tuple(values for _, values in parts))
+def source_from_scope(scope: Scope) -> TargetSource:
+    """Select whole targets by ID and tag, and single hosts with their most specific target."""
+    optional = ((_BY_TAG, scope.tags), (_BY_HOST, scope.hosts), (_BY_PROJECT, scope.projects))
+    derived = {
+        "patterns": list(filter(is_pattern, scope.hosts)),
+        "ranges": [host for host in scope.hosts if parse_address(host.partition("/")[0])],
+    }
+    sql = "UNION".join([_BY_ID, *(part for part, entries in optional if entries)])
+    return TargetSource(sql, dict(scope) | derived)
+
+
+def source_from_ids(target_ids: Sequence[UUID], host: str | None = None) -> TargetSource:
+    """Select whole targets, or only one host of them."""
+    sql = f"SELECT target_id, $host::text AS host FROM ({_BY_ID}) whole"
+    return TargetSource(sql, {"targets": target_ids, "host": host})
 
 
 def source_from_run(run_id: UUID) -> TargetSource:
-    """Build a SQL query for the ids of an existing run's targets, except deleted ones."""
-    return TargetSource(_BY_RUN, (run_id,))
+    """Select what an existing run scanned, except deleted targets."""
+    return TargetSource(_BY_RUN, {"copied_id": run_id})
 
 
 async def find_missing_targets(
@@ -87,3 +128,62 @@ async def find_missing_targets(
     if not target_ids:
         return []
     return [row["id"] for row in await conn.fetch(_MISSING, workspace_id, list(target_ids))]
+
+
+def hosts_in(workspace_id: UUID, scope: Scope) -> Condition:
+    """Build a condition on `assets` that equals `runlane_in_scope`, but can use indexes."""
+    matches = _is_listed(assets.c.value, scope.hosts)
+    if len(scope.targets) == 1 and not scope.tags:
+        matches.append(containment.of_target(UUID(scope.targets[0])))
+    elif scope.targets or scope.tags:
+        owner, host = targets.alias(), assets.alias()
+        contained = select(host.c.id).where(_contains(owner, host)).order_by(host.c.path).offset(0).lateral()
+        ids = select(contained.c.id).join_from(owner, contained, true())
+        matches.append(
+            assets.c.id.in_(ids.where(owner.c.workspace_id == workspace_id, _is_named(owner, scope)))
+        )
+    if scope.projects:
+        members = select(project_assets.c.asset_id).filter_by(workspace_id=workspace_id)
+        matches.append(
+            assets.c.id.in_(members.where(project_assets.c.project_id.in_(map(UUID, scope.projects))))
+        )
+    return or_(*matches) if matches else true()
+
+
+def targets_in(workspace_id: UUID, scope: Scope) -> Condition:
+    """Build a condition on `targets` for those that a scope names or tags, or that have one of its hosts."""
+    if not scope:
+        return true()
+    hosts = Scope(hosts=scope.hosts, projects=scope.projects)
+    has_host = [has_host_in(workspace_id, hosts)] if hosts else []
+    return or_(_is_named(targets, scope), *_is_listed(targets.c.value, scope.hosts), *has_host)
+
+
+def has_host_in(workspace_id: UUID, scope: Scope) -> Condition:
+    """Build a condition on `targets` for those that contain a host of a scope."""
+    return select(assets.c.id).where(_contains(targets, assets), hosts_in(workspace_id, scope)).exists()
+
+
+def is_in_scope(
+    workspace_id: UUID, scope: Scope, network: ColumnElement[UUID], host: ColumnElement[str]
+) -> Condition:
+    """Build a call of `runlane_in_scope`, for a host that may not be in the inventory."""
+    return func.runlane_in_scope(literal(scope.as_json(), JSONB), workspace_id, network, host).is_(True)
+
+
+def _contains(target: FromClause, host: FromClause) -> Condition:
+    is_within = (host.c.path >= target.c.path) & (host.c.path < target.c.path_end)
+    return (host.c.workspace_id == target.c.workspace_id) & is_within
+
+
+def _is_named(target: FromClause, scope: Scope) -> Condition:
+    return or_(
+        query.any_of(target.c.id, scope.targets) if scope.targets else false(),
+        target.c.tags.overlap(scope.tags) if scope.tags else false(),
+    )
+
+
+def _is_listed(value: ColumnElement[str], hosts: Sequence[str]) -> list[Condition]:
+    if any(map(is_pattern, hosts)):
+        return [func.runlane_is_listed(literal(hosts, JSONB), value).is_(True)]
+    return [query.any_of(value, hosts) if hosts[1:] else value == hosts[0]] if hosts else []

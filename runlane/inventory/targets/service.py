@@ -2,7 +2,7 @@
 """Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -18,7 +18,7 @@ from runlane.bridge.events.payloads.administration import TargetDeleted
 from runlane.bridge.events.payloads.inventory import TargetCreated
 from runlane.core import names
 from runlane.core.addresses import parse_address
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection, Record
@@ -27,14 +27,10 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
-from runlane.inventory.scopes import require_unprotected
+from runlane.inventory.scopes import Scope, require_unprotected, resolve_scope
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
-from runlane.inventory.targets.selection import (
-    TargetSelection,
-    find_missing_targets,
-    source_from_selection,
-)
+from runlane.inventory.targets.selection import targets_in
 from runlane.scanning.tools.targets import (
     MAX_TAGS,
     FileFormat,
@@ -63,20 +59,16 @@ class TargetFilter:
     """Conditions that listed targets must all meet. `network` is a name or an id."""
 
     value: str | None = None
-    tags: Sequence[str] = ()
+    scope: Scope = field(default_factory=Scope)
     network: str | None = None
     search: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class TagUpdate:
-    """A request to add the tags `add` to some targets and remove the tags `remove` from them.
+    """A request to add the tags `add` to the targets of a scope, and remove the tags `remove`."""
 
-    The targets are selected by id (`targets`), by group name or id (`groups`), or by their current `tags`.
-    """
-
-    targets: Sequence[UUID] = ()
-    tags: Sequence[str] = ()
+    scope: Scope
     add: Sequence[str] = ()
     remove: Sequence[str] = ()
 
@@ -184,14 +176,14 @@ async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collectio
 async def list_targets(
     conn: Connection, workspace_id: UUID, filters: TargetFilter, page: PageRequest
 ) -> Page[TargetRow]:
-    """List targets. Filtering by an unknown network raises `network.not_found`."""
+    """List targets. Filtering by an unknown name raises `NotFound`."""
     statement = select_targets(workspace_id)
     if filters.value is not None:
         statement = statement.where(targets.c.value == filters.value)
     if filters.search is not None:
         statement = statement.where(targets.c.value.icontains(filters.search, autoescape=True))
-    if filters.tags:
-        statement = statement.where(targets.c.tags.contains(list(filters.tags)))
+    if scope := await resolve_scope(conn, workspace_id, filters.scope, discovered=True):
+        statement = statement.where(targets_in(workspace_id, scope))
     if filters.network is not None:
         network_id = await pin_network(conn, workspace_id, filters.network)
         statement = statement.where(targets.c.network_id == network_id)
@@ -265,8 +257,8 @@ WITH requested AS (SELECT $2::jsonb AS tags), chosen AS MATERIALIZED (
   SELECT t.id, ARRAY(SELECT tag FROM (
     SELECT unnest(t.tags) UNION SELECT jsonb_array_elements_text(w.tags -> 'add')
     EXCEPT SELECT jsonb_array_elements_text(w.tags -> 'remove')) AS kept (tag) ORDER BY tag) AS tags
-  FROM ({source}) source
-  JOIN targets t ON t.workspace_id = $1 AND t.id = source.target_id
+  FROM unnest($3::uuid[]) AS wanted (id)
+  JOIN targets t ON t.workspace_id = $1 AND t.id = wanted.id
   CROSS JOIN requested w
   ORDER BY t.id
   FOR NO KEY UPDATE OF t
@@ -284,19 +276,15 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
 
     Raises:
         Invalid: `targets.tags` for an invalid tag or too many tags; `targets.none` for an empty request.
-        NotFound: `target.not_found`.
+        NotFound: The scope has an unknown name.
     """
     add, remove = list(check_tags(request.add)), list(check_tags(request.remove))
-    if not (add or remove) or not (request.targets or request.tags):
-        detail = "Select targets with `targets`, `groups` or `tags`, and set `add` or `remove`."
+    if not (add or remove) or not request.scope:
+        detail = "Select targets with `scope`, and set `add` or `remove`."
         raise Invalid(detail, code="targets.none", fields={"add": detail})
-    if missing := await find_missing_targets(conn, workspace_id, request.targets):
-        detail = f"Targets not found: {', '.join(map(str, missing[:5]))}. {NOT_FOUND_HINT}"
-        raise NotFound(detail, code="target.not_found", fields={"targets": detail})
-    source = source_from_selection(TargetSelection(request.targets, request.tags))
-    [(changed, max_tags)] = await conn.fetch(
-        _UPDATE_TAGS.format(source=source.query), workspace_id, {"add": add, "remove": remove}, *source.values
-    )
+    scope = await resolve_scope(conn, workspace_id, request.scope, discovered=True)
+    ids = await query.fetch_values(conn, select_targets(workspace_id).where(targets_in(workspace_id, scope)))
+    [(changed, max_tags)] = await conn.fetch(_UPDATE_TAGS, workspace_id, {"add": add, "remove": remove}, ids)
     if max_tags > MAX_TAGS:
         detail = f"A target would have {max_tags} tags, but the limit is {MAX_TAGS}. Remove some first."
         raise Invalid(detail, code="targets.tags", fields={"add": detail})

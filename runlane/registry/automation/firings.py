@@ -28,7 +28,7 @@ from runlane.db.commands import CommandKind, enqueue_firing
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, schedule_firings, schedules
-from runlane.inventory.targets.selection import TargetSelection, source_from_selection
+from runlane.inventory.targets.selection import source_from_scope
 from runlane.registry.automation.schedules import (
     LIVE_SCHEDULES,
     ScheduleRow,
@@ -38,7 +38,7 @@ from runlane.registry.automation.schedules import (
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_run
-from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.runs.start import StartRun, get_sole_project, start_run
 
 MAX_MISSED_PER_SWEEP: Final = 200
 """The most missed times that one sweep records per schedule.
@@ -342,7 +342,6 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
 
 async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> UUID:
     template = schedule.run
-    target_ids = list(map(UUID, template["targets"]))
     resolved = await configure_definition(
         conn, schedule.workspace_id, template["definition"], template["config"]
     )
@@ -350,7 +349,8 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         workspace_id=schedule.workspace_id,
         definition=resolved.definition,
         target_ids=(),
-        source=source_from_selection(TargetSelection(target_ids, template["tags"])),
+        source=source_from_scope(schedule.scope),
+        project_id=get_sole_project(schedule.scope),
         name=schedule.name,
         priority=Priority(template["priority"]),
         created_by=firing.requested_by or schedule.created_by,

@@ -17,7 +17,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
 from runlane.core import names
-from runlane.core.errors import Forbidden, Invalid
+from runlane.core.errors import Forbidden, Invalid, NotFound
 from runlane.core.names import validate_resource_name
 from runlane.core.schedule_spec import ScheduleTiming, parse_timing, validate_spec
 from runlane.db import locks, query
@@ -26,7 +26,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
-from runlane.inventory.targets.selection import find_missing_targets
+from runlane.inventory import scopes
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
@@ -88,6 +88,10 @@ class ScheduleRow:
                 f"'{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it."
             )
             raise Forbidden(detail, code="run.intrusive")
+
+    @property
+    def scope(self) -> scopes.Scope:
+        return scopes.Scope(**self.run["scope"])
 
     @property
     def timing(self) -> ScheduleTiming:
@@ -159,7 +163,7 @@ async def update_schedule(
     check_version("schedule", current=current.version, expected=changes.version)
     run, spec = {**current.run, **changes.run}, {**current.spec, **changes.spec}
     request = NewSchedule(workspace_id, changes.name or current.name, run, spec)
-    values = await _validate(conn, request, current.as_of, audit)
+    values = await _validate(conn, request, current.as_of, audit, has_new_scope="scope" in changes.run)
     if request.name != current.name:
         await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     if spec != current.spec and current.paused_at is None:
@@ -253,11 +257,11 @@ async def lock_desired_schedules(
 
 
 async def _validate(
-    conn: Connection, request: NewSchedule, now: datetime, audit: AuditContext
+    conn: Connection, request: NewSchedule, now: datetime, audit: AuditContext, *, has_new_scope: bool = True
 ) -> dict[str, object]:
     """Validate a schedule request and return its column values.
 
-    Target groups are stored by id, so that renaming one does not break the schedule.
+    An unchanged scope is not validated again, so that a deleted target does not block other edits.
     """
     validate_resource_name(request.name)
     errors, run = validate_spec(request.spec, now), dict(request.run)
@@ -269,10 +273,14 @@ async def _validate(
         check_opt_in(steps)
     except Invalid as error:
         errors.update(error.fields or {"definition": error.detail})
-    if missing := await find_missing_targets(conn, request.workspace_id, list(map(UUID, run["targets"]))):
-        errors["targets"] = f"Targets not found: {', '.join(map(str, missing[:5]))}."
-    if not (run["targets"] or run["tags"]):
-        errors["targets"] = "Specify at least one target, group or tag."
+    if not (scope := scopes.Scope(**run["scope"])):
+        errors["scope.targets"] = "Specify at least one target, host, tag or project."
+    elif has_new_scope:
+        try:
+            scope = await scopes.resolve_scope(conn, request.workspace_id, scope, discovered=True)
+        except (Invalid, NotFound) as error:
+            errors.update(error.fields)
+    run["scope"] = scope.as_json()
     if errors:
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)

@@ -21,9 +21,10 @@ from runlane.core.errors import Refused
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
+from runlane.db.containment import contained_sql
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import TargetSource
-from runlane.inventory.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
+from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 
@@ -81,21 +82,34 @@ ON CONFLICT (request_id) DO NOTHING
 
 _DEQUEUE: Final = """
 DELETE FROM pending_triggers
-WHERE definition_id = $3 AND hops = $4 AND project_id IS NOT DISTINCT FROM $5::uuid
-RETURNING target_id, event, rule, run_id, project_id, workspace_id
+WHERE definition_id = $definition_id AND hops = $hops AND project_id IS NOT DISTINCT FROM $project_id::uuid
+RETURNING target_id, host, event, rule, project_id
 """
 
 # Uses the definition's current triggers, so events queued for a trigger that was since removed do not match.
+# A run never leaves the trigger's scope, nor the hosts of the project or the ended run that caused it.
 _MATCHING_TARGETS: Final = f"""
-SELECT DISTINCT t.id AS target_id FROM dequeued
-JOIN targets t ON t.id = dequeued.target_id AND t.deleted_at IS NULL
-JOIN workflow_definitions d ON d.id = $3
-CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (dequeued.rule - 1) AS entry) o
-WHERE {TRIGGER_EVENT_SQL} = dequeued.event
-  AND (NOT o.entry ? 'tags' OR t.tags && ARRAY(SELECT jsonb_array_elements_text(o.entry -> 'tags')))
-  AND (NOT o.entry ? 'projects' OR EXISTS (
-    SELECT FROM projects p
-    WHERE p.id = dequeued.project_id AND p.deleted_at IS NULL AND o.entry -> 'projects' ? p.name))
+SELECT DISTINCT t.id AS target_id, chosen.host FROM (SELECT DISTINCT * FROM dequeued) q
+JOIN targets t ON t.id = q.target_id AND t.deleted_at IS NULL
+JOIN workflow_definitions d ON d.id = $definition_id
+CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (q.rule - 1) AS entry) o
+CROSS JOIN LATERAL (
+  SELECT CASE WHEN NOT o.entry ? 'scope' THEN '{{}}'
+              WHEN q.event = '{FINDING_EVENT}' AND q.project_id IS NULL
+                THEN nullif((o.entry -> 'scope') - 'projects', '{{}}')
+              ELSE o.entry -> 'scope' END AS scope OFFSET 0) s
+CROSS JOIN LATERAL (
+  SELECT (q.host IS NULL OR q.project_id IS NULL AND NOT q.event ^@ 'workflow.run.')
+    AND (s.scope = '{{}}' OR s.scope ?| '{{targets,tags}}' AND runlane_in_scope(
+      s.scope - 'hosts' - 'projects', t.workspace_id, t.network_id, t.value)) AS is_whole OFFSET 0) w
+CROSS JOIN LATERAL (
+  SELECT NULL AS host WHERE w.is_whole
+  UNION ALL
+  SELECT host FROM (
+    SELECT coalesce(q.host, t.value) WHERE q.host IS NOT NULL OR t.kind <> 'cidr'
+    UNION SELECT a.value FROM {contained_sql("t")} a WHERE q.host IS NULL AND a.gone_at IS NULL) h (host)
+  WHERE NOT w.is_whole AND runlane_in_scope(s.scope, t.workspace_id, t.network_id, host)) chosen
+WHERE {TRIGGER_EVENT_SQL} = q.event
 """
 
 
@@ -144,7 +158,7 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
         project_id=key.project_id,
         hops=key.hops,
         may_intrude=True,  # Saving an intrusive definition took the permission.
-        source=TargetSource(_MATCHING_TARGETS, key, cte=_DEQUEUE),
+        source=TargetSource(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE),
     )
     return (await start_run(conn, request)).run_id
 

@@ -36,6 +36,7 @@ from runlane.scanning.tools import Tool
 from runlane.scanning.tools.adapters.options import COMMON, schema_errors
 from runlane.scanning.tools.connectors import Connector
 from runlane.scanning.tools.records import RecordSeverity
+from runlane_sdk.scope import Scope
 
 REQUEST: Final = "request"
 """The trigger name for a manual start. Every definition allows that, so it is accepted but not stored."""
@@ -54,7 +55,7 @@ def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
     if event and info.field_name not in supported:
         raise ValueError(
             f"Event {event!r} cannot be filtered by {info.field_name!r}. "
-            f"Supported filters: {', '.join(supported) or 'none'}"
+            f"Supported filters: {', '.join(('scope', *supported))}"
         )
     if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
         raise ValueError(f"Unknown severity. Use one or more of: {', '.join(RecordSeverity)}")
@@ -73,11 +74,10 @@ class Trigger(StrictModel):
     """An event that starts a run, with optional filters."""
 
     event: str
-    tags: _Filter = Field([])
+    scope: Scope = Field(default_factory=Scope)
     tools: _Filter = Field([])
     severity: _Filter = Field([])
     definitions: _Filter = Field([])
-    projects: _Filter = Field([])
 
     @model_validator(mode="before")
     @classmethod
@@ -93,9 +93,10 @@ class Trigger(StrictModel):
         return event
 
     @property
-    def filters(self) -> dict[str, list[str]]:
+    def filters(self) -> dict[str, object]:
         """This trigger's filters and the values that each accepts, such as `{"severity": ["high"]}`."""
-        return self.model_dump(exclude={"event"}, exclude_unset=True)
+        scope = {"scope": self.scope.as_json()} if self.scope else {}
+        return self.model_dump(exclude={"event", "scope"}, exclude_unset=True) | scope
 
     def as_json(self) -> object:
         """Return this trigger as stored JSON: an object, or only the event name if it has no filters."""

@@ -19,6 +19,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import definition_versions, pending_triggers, schedules, workflow_definitions
+from runlane.inventory import scopes
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, connector_slugs, load_definition, parse_definition
@@ -123,10 +124,15 @@ async def save_definition(
 
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID.
+        NotFound: The scope of a trigger has an unknown name.
         Conflict: `definition.builtin` if the name is that of a built-in definition; `definition.too_many`.
         Forbidden: `run.intrusive`.
     """
-    name, body = definition.name, definition.as_json()
+    triggers = [
+        each.model_copy(update={"scope": await scopes.resolve_scope(conn, workspace_id, each.scope)})
+        for each in definition.on
+    ]
+    name, body = definition.name, replace(definition, on=tuple(triggers)).as_json()
     validate_resource_name(name)
     check_permission(definition.steps, may_intrude=audit.may_intrude)
     if not audit.may_intrude:

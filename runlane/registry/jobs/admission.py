@@ -27,9 +27,10 @@ from runlane.core import names
 from runlane.core.addresses import is_internal_only, parse_address
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import contained_sql, containing_sql
+from runlane.db.containment import containing_sql, run_assets_sql
 from runlane.inventory import trigger_queue
 from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.targets.selection import CIDR_SIZE
 from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.definitions.connectors import get_tool
 from runlane.registry.jobs import port_jobs
@@ -48,11 +49,6 @@ CHUNK_SIZE: Final = 1_000
 
 CHUNK_ASSETS: Final = 4_096
 """The number of assets after which one transaction prepares no further CIDR target."""
-
-CIDR_SIZE: Final = (
-    "1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))"
-)
-"""SQL for the number of addresses in the `value` of a CIDR target."""
 
 
 def is_unprepared_sql(run: str) -> str:
@@ -133,7 +129,7 @@ SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cu
        t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
-       {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config, h.host
+       {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -145,12 +141,7 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 MAX_LISTED_ASSETS: Final = 5_000
 """A run with more assets finds them by walking the workspace's, instead of sorting its own for each chunk."""
 
-_ASSET_IDS: Final = f"""
-SELECT ARRAY(
-  SELECT a.id FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t,
-    {contained_sql("t")} a
-  WHERE r.run_id = $1 AND a.value = coalesce($2, a.value) LIMIT $3 + 1)
-"""
+_ASSET_IDS: Final = f"SELECT ARRAY(SELECT a.id FROM {run_assets_sql('$1')} a LIMIT $2 + 1)"
 
 # OFFSET 0 keeps the order, so that LIMIT ends the lookups.
 _WALKED: Final = {
@@ -165,14 +156,17 @@ _LISTED: Final = {
   WHERE a.id = ANY ($asset_ids) AND s.id > $after ORDER BY s.id OFFSET 0)""",
 }
 
-# An asset is scanned once, for the most specific of the run's targets that contain it.
+# An asset is scanned once, for the most specific of the run's targets that selects it.
 # One that the run names is tried even if it is gone, so that the run reports why it was not scanned.
 _TARGET_OF_ASSET = f"""JOIN LATERAL (
-  SELECT t.id, t.network_id, h.is_exact, h.port,
-    t.kind = 'cidr' OR a.value = coalesce(h.host, t.value) AS is_named
-  FROM job_histories h, {containing_sql("a")} t
-  WHERE h.id = $run_id
-    AND EXISTS (SELECT FROM run_targets WHERE run_id = $run_id AND target_id = t.id OFFSET 0)
+  SELECT t.id, t.network_id, h.is_exact, h.port, r.is_partial,
+    t.kind = 'cidr' OR a.value = t.value OR r.is_listed AS is_named
+  FROM job_histories h, {containing_sql("a")} t, LATERAL (
+    SELECT is_partial, EXISTS (
+      SELECT FROM run_hosts WHERE run_id = $run_id AND target_id = t.id AND host = a.value OFFSET 0
+    ) AS is_listed
+    FROM run_targets WHERE run_id = $run_id AND target_id = t.id OFFSET 0) r
+  WHERE h.id = $run_id AND (r.is_listed OR NOT r.is_partial)
   ORDER BY t.path DESC LIMIT 1
 ) t ON a.enabled AND (t.is_named OR a.gone_at IS NULL AND NOT t.is_exact)"""
 
@@ -190,24 +184,37 @@ _SERVICE = """s.id AS subject_id, t.id AS target_id, a.id AS asset_id, s.id AS s
                                             WHERE x.workspace_id = s.workspace_id AND x.service_id = s.id
                                               AND x.gone_at IS NULL ORDER BY 1 LIMIT 100),
                           'address', host(CASE WHEN s.address = ANY (a.addresses) THEN s.address
-                                               ELSE a.addresses[1] END))"""
+                                               ELSE a.addresses[1] END))
+         || jsonb_strip_nulls(jsonb_build_object('is_exact', nullif(t.is_partial, false)))"""
 
 _START_CURSOR: Final = UUID(int=0)
 """An initial cursor that sorts before every id. Unlike NULL, it lets a cached plan seek in the index."""
 
 _SUBJECTS: Final = {
     # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
+    # A tool that can resolve one name gets a job for each single host of a domain.
     FanOut.TARGETS: """
-SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
-       jsonb_build_object('host', coalesce($host, t.value), 'kind', t.kind,
-                          'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
-FROM run_targets r
-CROSS JOIN LATERAL (
-  SELECT * FROM targets t
-  WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $scope_as_of OFFSET 0
-) t
-WHERE r.run_id = $run_id AND r.target_id > $after
-ORDER BY r.target_id
+(SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
+        jsonb_build_object('host', t.value, 'kind', t.kind,
+                           'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
+ FROM run_targets r
+ CROSS JOIN LATERAL (
+   SELECT * FROM targets t
+   WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $scope_as_of OFFSET 0
+ ) t
+ WHERE r.run_id = $run_id AND r.target_id > $after AND NOT r.is_partial
+ ORDER BY r.target_id LIMIT $chunk_size)
+UNION ALL
+(SELECT x.id, t.id, NULL, NULL, t.network_id,
+        jsonb_build_object('host', x.host, 'kind', t.kind, 'address', NULL, 'is_exact', true)
+ FROM run_hosts x
+ CROSS JOIN LATERAL (
+   SELECT t.* FROM targets t JOIN run_targets r ON r.run_id = $run_id AND r.target_id = x.target_id
+   WHERE t.id = x.target_id AND t.deleted_at IS NULL AND t.kind = 'domain' AND r.is_partial OFFSET 0
+ ) t
+ WHERE $resolves_one_name AND x.run_id = $run_id AND x.id > $after
+ ORDER BY x.id LIMIT $chunk_size)
+ORDER BY subject_id
 LIMIT $chunk_size""",
     FanOut.HOSTS: f"""
 SELECT a.id AS subject_id, t.id AS target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
@@ -276,7 +283,7 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
         await prepare_targets(conn, run_id)
         return AdmissionResult(0, is_done=False)
     tool = await get_tool(conn, step["tool_id"])
-    subjects, is_done = await _fetch_subjects(conn, step)
+    subjects, is_done = await _fetch_subjects(conn, step, tool)
     if step["is_unprepared"]:
         target_ids = [subject["target_id"] for subject in subjects]
         await _prepare(conn, run_id, _PREPARE_BY_ID, target_ids=target_ids)
@@ -294,12 +301,12 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     return AdmissionResult(len(created), is_done)
 
 
-async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record], bool]:
+async def _fetch_subjects(conn: Connection, step: Record, tool: Tool) -> tuple[list[Record], bool]:
     """Return the next chunk of subjects, and whether it is the last.
 
     Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
     """
-    sql, params = await _choose_statement(conn, step)
+    sql, params = await _choose_statement(conn, step, tool)
     params |= {"run_id": step["run_id"], "scope_as_of": step["scope_as_of"], "chunk_size": CHUNK_SIZE}
     subjects: list[Record] = []
     while True:
@@ -313,12 +320,12 @@ async def _fetch_subjects(conn: Connection, step: Record) -> tuple[list[Record],
             return subjects, False
 
 
-async def _choose_statement(conn: Connection, step: Record) -> tuple[str, dict[str, object]]:
+async def _choose_statement(conn: Connection, step: Record, tool: Tool) -> tuple[str, dict[str, object]]:
     """Return the query for a step's subjects, and the parameters that only this query has."""
     statement = _SUBJECTS[step["fans_out"]]
     if step["fans_out"] == FanOut.TARGETS:
-        return statement, {"host": step["host"]}
-    ids = await conn.fetchval(_ASSET_IDS, step["run_id"], step["host"], MAX_LISTED_ASSETS)
+        return statement, {"resolves_one_name": tool.resolves_one_name}
+    ids = await conn.fetchval(_ASSET_IDS, step["run_id"], MAX_LISTED_ASSETS)
     if len(ids) > MAX_LISTED_ASSETS:
         return statement.format_map(_WALKED), {"workspace_id": step["workspace_id"]}
     return statement.format_map(_LISTED), {"asset_ids": ids}

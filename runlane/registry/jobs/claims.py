@@ -290,10 +290,10 @@ async def _build_result(
         spec.pop("shared_with", None)  # It can be long, and only the merge needs it.
         if row["id"] in denied:
             spec["deny"] = denied[row["id"]]
-        if row["target_id"] in known:
-            spec["known_names"] = known[row["target_id"]]
-        if context["is_exact"]:
+        if context["is_exact"] or spec.get("is_exact"):
             spec |= {"is_exact": True, "domain": None}
+        elif row["target_id"] in known:
+            spec["known_names"] = known[row["target_id"]]
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))

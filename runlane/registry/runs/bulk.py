@@ -1,4 +1,5 @@
 # SQL interpolates only constants; values are bound parameters.
+# SQL interpolates only constants; values are bound parameters.
 """Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
 Jobs that were created after the operation began (`as_of`) are left alone. A cancelled job no longer matches
@@ -6,8 +7,8 @@ the filter, so any process can continue the operation after a crash, without a c
 work on different operations.
 """
 
-from dataclasses import asdict, dataclass
-from typing import Final
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import select, update
@@ -20,7 +21,8 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import job_histories, operations, targets
+from runlane.db.tables import job_histories, operations
+from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import OperationRow, cancel_jobs
@@ -42,12 +44,13 @@ class CancelFilter:
     run_id: UUID | None = None
     step_id: str | None = None
     tool_id: str | None = None
-    target_id: UUID | None = None
+    scope: Scope = field(default_factory=Scope)
     status: str | None = None
 
-    def as_json(self) -> dict[str, str]:
+    def as_json(self) -> dict[str, Any]:
         """Return the filter as the JSON object that is stored in the `operations.filter` column."""
-        return {name: str(value) for name, value in asdict(self).items() if value is not None}
+        texts = {name: str(value) for name, value in asdict(self).items() if value}
+        return texts | ({"scope": self.scope.as_json()} if self.scope else {})
 
 
 # Only open runs have live jobs. There is no ORDER BY, because sorting would dominate the cost of each chunk.
@@ -58,7 +61,8 @@ CROSS JOIN LATERAL (
   SELECT id FROM jobs
   WHERE run_id = h.id AND completed_at IS NULL
     AND ($3::text IS NULL OR step_id = $3) AND ($4::text IS NULL OR tool_id = $4)
-    AND ($5::uuid IS NULL OR target_id = $5) AND ($6::text IS NULL OR status = $6) AND created_at <= $7
+    AND ($5::jsonb IS NULL OR runlane_in_scope($5, workspace_id, network_id, spec ->> 'host'))
+    AND ($6::text IS NULL OR status = $6) AND created_at <= $7
   LIMIT $8
 ) j
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND ($2::uuid IS NULL OR h.id = $2)
@@ -80,17 +84,15 @@ async def begin_cancel(
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
-        NotFound: `run.not_found`, `target.not_found`.
+        NotFound: `run.not_found`, or the scope has an unknown name.
     """
+    filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
     if not (conditions := filters.as_json()):
-        detail = "The filter is empty. Specify a run, step, tool, target or status."
+        detail = "The filter is empty. Specify a run, step, tool, scope or status."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
-    references = [("run", job_histories, filters.run_id), ("target", targets, filters.target_id)]
-    for resource, table, key in references:
-        if key and not await query.exists(
-            conn, table, table.c.workspace_id == workspace_id, table.c.id == key
-        ):
-            raise not_found(resource, key, f"List the existing {resource}s with `runlane {resource} list`.")
+    is_run = (job_histories.c.workspace_id == workspace_id, job_histories.c.id == filters.run_id)
+    if filters.run_id and not await query.exists(conn, job_histories, *is_run):
+        raise not_found("run", filters.run_id, "List the existing runs with `runlane run list`.")
     operation = await cancel.create_operation(conn, workspace_id, AuditAction.JOBS_CANCEL, conditions, audit)
     await record_audit(conn, audit, _audit_entry(operation, AuditAction.JOBS_CANCEL))
     operation = await _process_chunk(conn, operation)
@@ -190,7 +192,7 @@ async def _find_jobs(conn: Connection, operation: OperationRow) -> list[Record]:
     filters = operation.filter
     if operation.action is not AuditAction.JOBS_CANCEL:
         return await conn.fetch(_REMAINING_JOBS, filters["run_id"], filters.get("step_id"), cancel.CHUNK_SIZE)
-    values = [filters.get(key) for key in ("run_id", "step_id", "tool_id", "target_id", "status")]
+    values = [filters.get(key) for key in ("run_id", "step_id", "tool_id", "scope", "status")]
     return await conn.fetch(
         _MATCHING_JOBS, operation.workspace_id, *values, operation.as_of, cancel.CHUNK_SIZE
     )

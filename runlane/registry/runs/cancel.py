@@ -73,7 +73,7 @@ class OperationRow:
     id: UUID
     workspace_id: UUID
     action: AuditAction
-    filter: dict[str, str]
+    filter: dict[str, Any]
     reason: str | None
     created_by: str | None
     actor: dict[str, Any] | None

@@ -44,7 +44,6 @@ class LockedRun:
     exclusions: list[dict[str, str]]
     rate_per_s: int | None
     is_exact: bool
-    host: str | None
     port: int | None
     rescan_of: UUID | None
 

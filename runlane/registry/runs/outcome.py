@@ -165,7 +165,7 @@ SELECT s.step_id, count(DISTINCT a.id) AS jobs, (array_agg(DISTINCT a.value ORDE
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
 JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
-JOIN run_targets r ON r.run_id = s.run_id
+JOIN run_targets r ON r.run_id = s.run_id AND NOT r.is_partial
 JOIN targets target ON target.id = r.target_id
 CROSS JOIN {contained_sql("target")} a
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of

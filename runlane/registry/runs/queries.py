@@ -2,7 +2,7 @@
 """Read-only queries for a workspace's runs, jobs and scan workers."""
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -14,13 +14,17 @@ from runlane.db.connection import Connection
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import (
+    assets,
     job_histories,
     jobs,
+    run_hosts,
     run_steps,
     run_targets,
     targets,
     workers,
 )
+from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.runs.attempts import AttemptRow, JobErrorRow, list_attempts, list_errors
@@ -64,6 +68,7 @@ class JobFilter:
     worker_id: UUID | None = None
     asset_id: UUID | None = None
     category: str | None = None
+    scope: Scope = field(default_factory=Scope)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +125,10 @@ async def list_jobs(
         conditions.append(jobs.c.status.in_(filters.status))
         if JOBS.terminal.isdisjoint(filters.status):  # Lets the planner use the partial index `jobs_live`.
             conditions.append(jobs.c.completed_at.is_(None))
+    if scope := await resolve_scope(conn, workspace_id, filters.scope, discovered=True):
+        hosts = select(assets.c.id).filter_by(workspace_id=workspace_id).where(hosts_in(workspace_id, scope))
+        by_name = is_in_scope(workspace_id, scope, jobs.c.network_id, jobs.c.spec["host"].as_string())
+        conditions.append(jobs.c.asset_id.in_(hosts) | jobs.c.asset_id.is_(None) & by_name)
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
@@ -203,6 +212,8 @@ class RunFilter:
     started_by: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    scope: Scope = field(default_factory=Scope)
+    """Matches the runs that selected any of its hosts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,12 +279,13 @@ async def list_runs(
     conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
 ) -> Page[RunSummary]:
     """Return one page of a workspace's runs, except old runs whose jobs have been deleted."""
+    filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
     # Uses the index job_histories_list.
     return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
-    """Build the unordered query for `list_runs`."""
+    """Build the unordered query for `list_runs`. The scope must be resolved."""
     runs = job_histories.c
     conditions = [runs.workspace_id == workspace_id, runs.jobs_pruned_at.is_(None)]
     if filters.status:
@@ -291,7 +303,24 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
         conditions.append(runs.created_at >= filters.since)
     if filters.until is not None:
         conditions.append(runs.created_at < filters.until)
+    if filters.scope:
+        conditions.append(_has_selected(workspace_id, filters.scope))
     return _RUNS.where(*conditions)
+
+
+def _has_selected(workspace_id: UUID, scope: Scope) -> query.Condition:
+    overlapping = select(targets.c.id).filter_by(workspace_id=workspace_id)
+    overlapping = overlapping.where(targets_in(workspace_id, scope) | has_host_in(workspace_id, scope))
+    whole = select(run_targets).filter_by(run_id=job_histories.c.id, is_partial=False)
+    single = (
+        select(run_hosts)
+        .filter_by(run_id=job_histories.c.id)
+        .join(targets, targets.c.id == run_hosts.c.target_id)
+    )
+    return (
+        whole.where(run_targets.c.target_id.in_(overlapping)).exists()
+        | single.where(is_in_scope(workspace_id, scope, targets.c.network_id, run_hosts.c.host)).exists()
+    )
 
 
 async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunSummary:

@@ -46,6 +46,7 @@ from runlane.registry.runs.start import (
     open_root_steps,
     write_run,
 )
+from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.outcomes import Outcome
 
@@ -150,7 +151,8 @@ async def rerun_job(
             "first.",
             code="job.not_final",
         )
-    if job.asset_id is None and job.subject_id != job.target_id:
+    is_for_target = job.target_id is not None and job.category == Category.SUBDOMAINS
+    if job.asset_id is None and job.subject_id != job.target_id and not is_for_target:
         raise Conflict(
             f"The target or host of job '{job_id}' was deleted. Start a new run.", code="job.no_target"
         )
@@ -406,7 +408,6 @@ async def _copy_run(
         exclusions=[Exclusion(ExclusionKind(each["kind"]), each["value"]) for each in run.exclusions],
         rate_per_s=run.rate_per_s,
         is_exact=run.is_exact,
-        host=run.host,
         port=run.port,
         rescan_of=run.rescan_of,
         may_intrude=audit.may_intrude,

@@ -22,6 +22,7 @@ from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
 from runlane.inventory import history
 from runlane.inventory.queries import get_finding
+from runlane.inventory.targets.selection import source_from_ids
 from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -255,9 +256,8 @@ async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Re
 
 async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:
     workspace_id, host = asset["workspace_id"], asset["value"]
-    run = StartRun(
-        workspace_id, _DEFAULT, [asset["target_id"]], host, Priority.HIGH, is_exact=True, host=host
-    )
+    source = source_from_ids([asset["target_id"]], host)
+    run = StartRun(workspace_id, _DEFAULT, (), host, Priority.HIGH, source=source)
     if earlier is None:
         return run
     return replace(

@@ -22,13 +22,14 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, secrets, tools, workspaces
+from runlane.inventory.scopes import Scope, name_scope, resolve_scope
 from runlane.inventory.targets.selection import (
-    TargetSelection,
+    CIDR_SIZE,
     TargetSource,
     find_missing_targets,
-    source_from_selection,
+    source_from_ids,
+    source_from_scope,
 )
-from runlane.inventory.targets.service import get_target_values
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.permission import check_opt_in, check_permission
@@ -62,17 +63,16 @@ The margin must exceed the number of runs that can be started concurrently.
 class RunRequest:
     """A client's request to start a scan run.
 
-    `definition` is a scan definition or its name. `groups` are the names or ids of target groups.
+    `definition` is a scan definition or its name.
     """
 
     workspace_id: UUID
     definition: str | Mapping[str, object]
-    targets: Sequence[UUID]
+    scope: Scope
     name: str | None
     priority: Priority
     config: Mapping[str, Mapping[str, object]]
     created_by: str
-    tags: Sequence[str] = ()
     exclude: Sequence[str] = ()
     rate_per_s: int | None = None
     exact: bool = False
@@ -81,7 +81,7 @@ class RunRequest:
 
 @dataclass(frozen=True, slots=True)
 class StartRun:
-    """A request to start a run, after its scan definition and target groups have been looked up."""
+    """A request to start a run, after its scan definition and scope have been looked up."""
 
     workspace_id: UUID
     definition: Definition
@@ -98,16 +98,15 @@ class StartRun:
     project_id: UUID | None = None
     hops: int = 0
     source: TargetSource | None = None
-    """The query that selects the targets. Defaults to `target_ids`."""
+    """The query that selects the targets and hosts. Defaults to `target_ids`."""
     rerun_of: UUID | None = None
     exclusions: Sequence[Exclusion] = ()
     """These and `rate_per_s` apply to this run only, in addition to the workspace's."""
     rate_per_s: int | None = None
     is_exact: bool = False
     """Whether to leave out the subdomains of the targets."""
-    host: str | None = None
-    """If set, only this asset of the targets is scanned, and of its services only those on `port`, if set."""
     port: int | None = None
+    """If set, only the services on this port are scanned."""
     rescan_of: UUID | None = None
     """The asset or finding that the run checks again."""
     may_intrude: bool = False
@@ -124,21 +123,26 @@ class StartedRun:
 
 # The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
 # OFFSET 0 forces one lookup per target, whatever the statistics say.
-# Returns the number of targets, the number of addresses in those that are CIDR ranges, and the explicit ids
-# that were not selected.
+# Returns the number of rows, the number of addresses in whole CIDR targets, and the explicit ids that were
+# not selected.
 _INSERT_TARGETS = """
-WITH {cte}chosen AS MATERIALIZED (
-  SELECT source.target_id, t.kind, t.value, t.path FROM ({query}) source
-  LEFT JOIN LATERAL (SELECT kind, value, path FROM targets WHERE id = source.target_id OFFSET 0) t ON true
-  LIMIT {limit} + 1
+WITH {cte}selected AS MATERIALIZED (SELECT * FROM ({query}) source LIMIT {limit} + 1),
+chosen AS MATERIALIZED (
+  SELECT s.*, t.kind, t.value, t.path
+  FROM (SELECT target_id, bool_and(host IS NOT NULL) AS is_partial FROM selected GROUP BY 1 ORDER BY 1) s
+  LEFT JOIN LATERAL (SELECT kind, value, path FROM targets WHERE id = s.target_id OFFSET 0) t ON true
 ), inserted AS (
-  INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
-  SELECT $1::uuid, $2::uuid, c.target_id, NOT EXISTS (
-    SELECT FROM assets a WHERE a.workspace_id = $1 AND a.path = c.path OFFSET 0)
+  INSERT INTO run_targets (workspace_id, run_id, target_id, is_partial, is_new)
+  SELECT $workspace_id::uuid, $run_id::uuid, c.target_id, c.is_partial, NOT EXISTS (
+    SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = c.path OFFSET 0)
   FROM chosen c
+), hosts AS (
+  INSERT INTO run_hosts (workspace_id, run_id, target_id, host)
+  SELECT $workspace_id, $run_id, target_id, host FROM selected WHERE host IS NOT NULL
 )
-SELECT count(*), coalesce(sum({cidr_size}) FILTER (WHERE kind = 'cidr'), 0),
-  ARRAY(SELECT unnest({explicit_ids}::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
+SELECT (SELECT count(*) FROM selected),
+  coalesce(sum({cidr_size}) FILTER (WHERE kind = 'cidr' AND NOT is_partial), 0),
+  ARRAY(SELECT unnest($explicit_ids::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
 FROM chosen
 """
 
@@ -154,24 +158,27 @@ SELECT DISTINCT $1::uuid, $2::uuid, u.* FROM unnest($3::text[], $4::text[]) u
 
 
 async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
-    """Look up the target groups and the scan definition of a request to start a run.
+    """Look up the scope and the scan definition of a request to start a run.
 
     The request's tool options are then applied to the definition.
 
     Raises:
-        Invalid: `definition.*` if the definition or an option is invalid; `exclusion.*`.
+        Invalid: `definition.*` if the definition or an option is invalid; `exclusion.*`; `scope.*`.
+        NotFound: The scope has an unknown name.
     """
     resolved = await configure_definition(conn, request.workspace_id, request.definition, request.config)
+    scope = await resolve_scope(conn, request.workspace_id, request.scope, discovered=True)
     return StartRun(
         workspace_id=request.workspace_id,
         definition=resolved.definition,
-        target_ids=request.targets,
-        name=request.name or await _default_name(conn, request, resolved.definition),
+        target_ids=list(map(UUID, scope.targets)),
+        name=request.name or await _default_name(conn, request.workspace_id, scope, resolved.definition),
         priority=request.priority,
         created_by=request.created_by,
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
-        source=source_from_selection(TargetSelection(request.targets, request.tags)),
+        source=source_from_scope(scope),
+        project_id=get_sole_project(scope),
         exclusions=[infer_exclusion(text) for text in request.exclude],
         rate_per_s=request.rate_per_s,
         is_exact=request.exact,
@@ -179,12 +186,17 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     )
 
 
-async def _default_name(conn: Connection, request: RunRequest, definition: Definition) -> str:
+def get_sole_project(scope: Scope) -> UUID | None:
+    """Return the project that a run belongs to, which is the one that is its whole resolved scope."""
+    return UUID(scope.projects[0]) if scope and scope.as_json() == {"projects": scope.projects[:1]} else None
+
+
+async def _default_name(conn: Connection, workspace_id: UUID, scope: Scope, definition: Definition) -> str:
     """Name a run after its definition or, since a built-in one tells no runs apart, after what it scans."""
     if definition.name not in BUILTIN:
         return definition.name
-    values = await get_target_values(conn, request.workspace_id, request.targets)
-    first, *others = (*values.values(), *request.tags) or (definition.name,)
+    named = await name_scope(conn, workspace_id, scope)
+    first, *others = [entry for _, entries in named for entry in entries] or [definition.name]
     return f"Scan of {first[:150]}" + (f" and {len(others)} more" if others else "")
 
 
@@ -235,7 +247,6 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
         exclusions=[asdict(each) for each in request.exclusions],
         rate_per_s=request.rate_per_s,
         is_exact=request.is_exact,
-        host=request.host,
         port=request.port,
         rescan_of=request.rescan_of,
     )
@@ -338,32 +349,26 @@ async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> 
 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
-    source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
+    source = request.source or source_from_ids(request.target_ids)
     cte = f"dequeued AS ({source.cte}), " if source.cte else ""
-    values = (request.workspace_id, run_id, *source.values, request.target_ids)
-    statement = _INSERT_TARGETS.format(
-        cte=cte,
-        query=source.query,
-        limit=MAX_TARGETS,
-        cidr_size=admission.CIDR_SIZE,
-        explicit_ids=f"${len(values)}",
-    )
-    ((count, addresses, unselected),) = await conn.fetch(statement, *values)
+    statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS, cidr_size=CIDR_SIZE)
+    params = {"workspace_id": request.workspace_id, "run_id": run_id, "explicit_ids": request.target_ids}
+    ((count, addresses, unselected),) = await query.fetch_records(conn, statement, **params, **source.params)
     # An existing target is also unselected if the limit cut it off.
     if missing := await find_missing_targets(conn, request.workspace_id, unselected):
         raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     if not count:
-        detail = "The run has no targets. Specify a target, or a group or tag that matches one."
-        raise Invalid(detail, code=NO_TARGET, fields={"targets": detail})
+        detail = "The run has nothing to scan. Specify a target, host, tag or project that matches a host."
+        raise Invalid(detail, code=NO_TARGET, fields={"scope.targets": detail})
     if count > MAX_TARGETS:
-        detail = f"The run has more than {MAX_TARGETS} targets. Split it into several runs."
-        raise Invalid(detail, code="run.too_large", fields={"targets": detail})
+        detail = f"The run has more than {MAX_TARGETS} targets and single hosts. Split it into several runs."
+        raise Invalid(detail, code="run.too_large", fields={"scope.targets": detail})
     if addresses > MAX_RUN_ADDRESSES:
         detail = (
             f"The run's CIDR targets contain {addresses} addresses. "
             f"Split them into runs of at most {MAX_RUN_ADDRESSES} addresses."
         )
-        raise Invalid(detail, code="run.too_large", fields={"targets": detail})
+        raise Invalid(detail, code="run.too_large", fields={"scope.targets": detail})
     await admission.prepare_targets(conn, run_id)
 
 

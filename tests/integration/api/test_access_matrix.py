@@ -86,7 +86,7 @@ REFERENCES = {
     "service": "service_id",
     "target": "target_id",
     "target_id": "target_id",
-    "targets": "target_id",
+    "scope": "target_id",
     "host_id": "host_id",
     "worker": "worker_id",
 }
@@ -341,6 +341,8 @@ async def test_id_of_another_workspace_in_a_body_or_query_acts_like_an_unknown_i
     async def outcome(method: str, path: str, location: str, name: str, schema: Any, value: str) -> object:
         if location == "query":
             response = await call(caller.http, method, path, own, query={name: value})
+        elif name == "scope":
+            response = await call(caller.http, method, path, own, {name: {"targets": [value]}})
         else:
             response = await call(
                 caller.http, method, path, own, {name: [value] if "array" in str(schema) else value}

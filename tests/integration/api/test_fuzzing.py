@@ -57,7 +57,7 @@ async def test_rest_operations(api: ApiHarness, caller: Caller, fuzzing: ModuleT
             validated: set[tuple[int, int]] = set()
             body = BODIES.get(path.replace("/platform", ""), {})
             if path in {"/v1/runs", "/v1/schedules", "/v1/targets/tags"}:
-                body = body | {"targets": [ids["target_id"]]}
+                body = body | {"scope": {"targets": [ids["target_id"]]}}
             for request in generator.generate(method, path, ids, body):
                 response = await admin.http.request(
                     method, request.url, content=request.content, headers=headers

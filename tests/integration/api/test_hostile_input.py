@@ -40,7 +40,7 @@ async def test_unusual_key_is_a_validation_error(caller: Caller, key: str) -> No
 
 async def test_validation_errors_are_limited_to_fifty(caller: Caller) -> None:
     definition = {"name": "test", "jobs": {}} | {f"k{number}": 1 for number in range(2_000)}
-    body = {"definition": definition, "targets": ["01890000-0000-7000-8000-000000000000"]}
+    body = {"definition": definition, "scope": {"targets": ["01890000-0000-7000-8000-000000000000"]}}
 
     response = await caller.http.post("/v1/runs", json=body)
 

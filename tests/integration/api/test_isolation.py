@@ -242,12 +242,12 @@ async def test_countless_errors_of_a_worker_are_not_listed(api: ApiHarness) -> N
         (
             "POST",
             "/v1/runs",
-            {"tags": ["a"], "definition": "domain_discovery", "config": {"nuclei": TEMPLATES}},
+            {"scope": {"tags": ["a"]}, "definition": "domain_discovery", "config": {"nuclei": TEMPLATES}},
         ),
         (
             "POST",
             "/v1/runs",
-            {"tags": ["a"], "definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}},
+            {"scope": {"tags": ["a"]}, "definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}},
         ),
         ("PUT", "/v1/definitions", {"definition": {"jobs": {"a": {"run": "nuclei", "config": TEMPLATES}}}}),
     ],

@@ -106,7 +106,7 @@ async def test_resources_of_another_workspace_are_404(ours: Tenant, theirs: Tena
         (
             "POST",
             "/v1/runs",
-            {"definition": "domain_discovery", "targets": [theirs.target]},
+            {"definition": "domain_discovery", "scope": {"targets": [theirs.target]}},
             "target.not_found",
         ),
     ]:
@@ -115,13 +115,10 @@ async def test_resources_of_another_workspace_are_404(ours: Tenant, theirs: Tena
 
 
 async def test_filters_by_ids_of_another_workspace_find_nothing(ours: Tenant, theirs: Tenant) -> None:
-    for path in (
-        f"/v1/jobs?run={theirs.run}",
-        f"/v1/hosts?target={theirs.target}",
-        f"/v1/services?run={theirs.run}",
-        f"/v1/urls?target={theirs.target}",
-        f"/v1/findings?target={theirs.target}",
-    ):
+    for listing in ("hosts", "urls", "findings"):
+        refused = await ours.caller.http.get(f"/v1/{listing}?target={theirs.target}")
+        assert_problem(refused, 404, "target.not_found")
+    for path in (f"/v1/jobs?run={theirs.run}", f"/v1/services?run={theirs.run}"):
         assert (await ours.caller.http.get(path)).json()["items"] == [], path
 
 

@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from runlane.scanning.tools import Category
-from tests.support.api_harness import ApiHarness
+from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import ORIGIN, finding
 
@@ -37,5 +37,6 @@ async def test_list_returns_only_entries_that_match_the_filters(
     async with api.caller_in(merge_harness.workspace_id) as owner:
         (item,) = (await owner.http.get(path, params=matching)).json()["items"]
         assert {name: item[name] for name in expected} == expected
-        for name in ("target", "host_id", "run"):
+        assert_problem(await owner.http.get(path, params={"target": str(uuid4())}), 404, "target.not_found")
+        for name in ("host_id", "run"):
             assert (await owner.http.get(path, params={name: str(uuid4())})).json()["items"] == []

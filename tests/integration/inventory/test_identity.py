@@ -60,7 +60,9 @@ class Workspace:
     async def start(self, tool: str, *values: str, **options: object) -> UUID:
         definition = {"name": "test", "jobs": {"only": {"run": tool}}}
         targets = [await self.add(value) for value in values]
-        return UUID((await self.post("runs", definition=definition, targets=targets, **options))["run_id"])
+        return UUID(
+            (await self.post("runs", definition=definition, scope={"targets": targets}, **options))["run_id"]
+        )
 
     async def scan(self, value: str) -> int:
         """Merge what a scan of the target finds, and return the number of alerts."""

@@ -222,7 +222,8 @@ async def test_filters_apply_to_every_list(merge_harness: MergeHarness, owner: C
         assert [len((await get(owner, path, **{name: value}))["items"]) for path in paths] == counts, name
     for params in ({"check": "exposed-git"}, {"cve": "cve-2099-1234"}):
         assert [each["location"] for each in (await get(owner, "findings", **params))["items"]] == [GIT]
-    for invalid in ("cve=log4j", "port=0", "host=a%20b", "title=%00"):
+    assert_problem(await owner.http.get("/v1/findings?host=a%20b"), 422, "scope.host")
+    for invalid in ("cve=log4j", "port=0", "host=", "title=%00"):
         assert_problem(await owner.http.get(f"/v1/findings?{invalid}"), 422, "request.invalid")
 
 

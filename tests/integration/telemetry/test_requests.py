@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 async def start_run(caller: Caller, headers: dict[str, str]) -> UUID:
     target = (await caller.http.post("/v1/targets", json={"value": "example.com"})).json()
-    body = {"definition": "domain_discovery", "targets": [target["id"]]}
+    body = {"definition": "domain_discovery", "scope": {"targets": [target["id"]]}}
     return UUID((await caller.http.post("/v1/runs", json=body, headers=headers)).json()["run_id"])
 
 

@@ -20,7 +20,10 @@ PEPPER = b"p" * 32
 ROUTES = ("GET /v1/targets", "POST /v1/targets", "POST /v1/runs", "GET /v1/jobs", "GET /v1/workers")
 BODIES: dict[str, dict[str, object]] = {
     "POST /v1/targets": {"value": "example.com"},
-    "POST /v1/runs": {"definition": "domain_discovery", "targets": ["01a22b9e-c457-7bd8-b8fa-c14ea718b892"]},
+    "POST /v1/runs": {
+        "definition": "domain_discovery",
+        "scope": {"targets": ["01a22b9e-c457-7bd8-b8fa-c14ea718b892"]},
+    },
 }
 
 

@@ -109,7 +109,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         json={"name": f"triage{label}", "scopes": ["inventory:read", "inventory:write"]},
     )
     target = await post("/targets", value="acme.test")
-    await post("/targets/tags", targets=[target], add=["production", "external"])
+    await post("/targets/tags", scope={"targets": [target]}, add=["production", "external"])
     other_target = await post("/targets", value="127.8.0.0/28")
     worker = await enroll(pool, workspace_id)
     # The future heartbeat keeps the API from marking the worker as offline during a slow test.
@@ -122,7 +122,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         {"probe": 8, "browser": 1},
     )
     steps = {**STEPS, "ports": {"name": f"ports{label}", "run": "portprobe", "needs": ["subdomains"]}}
-    scan = {"definition": {"name": f"perimeter{label}", "jobs": steps}, "targets": [target]}
+    scan = {"definition": {"name": f"perimeter{label}", "jobs": steps}, "scope": {"targets": [target]}}
     ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
     scanner = FakeScanner(api, worker, suffix)
     ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)

@@ -36,7 +36,11 @@ class ScheduleHarness:
 
     async def create(self, name: str = "nightly", **changes: object) -> str:
         """Create a schedule and return its id."""
-        body = {"name": name, "definition": "domain_discovery", "targets": [self.target]} | YEARLY | changes
+        body = (
+            {"name": name, "definition": "domain_discovery", "scope": {"targets": [self.target]}}
+            | YEARLY
+            | changes
+        )
         response = await self.caller.http.post("/v1/schedules", json=body)
         assert response.status_code == 201, response.text
         return str(response.json()["id"])

@@ -75,7 +75,7 @@ def test_large_network_is_split() -> None:
 def test_exclusions_are_recognized_by_their_form() -> None:
     request = parse_request(["a.test"], exclude=["B.a.test,*.c.test", "::1", "10.0.0.0/8", ":22", "23"])
 
-    assert request.scope["exclude"] == ["b.a.test", ".c.test", "::1/128", "10.0.0.0/8", ":22", ":23"]
+    assert request.limits["exclude"] == ["b.a.test", ".c.test", "::1/128", "10.0.0.0/8", ":22", ":23"]
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1-20", "80-90", "a.test:22", "https://a.test/", "10.0.0.*", ""])

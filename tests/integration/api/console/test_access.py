@@ -135,5 +135,5 @@ async def test_members_cannot_gain_scopes_through_keys_or_scans(
     key_id = await api.pool.fetchval("SELECT id FROM api_keys")
     for verb in ("rotate", "revoke"):
         assert (await console.submit(f"/keys/{key_id}/{verb}")).status_code == 403
-    assert "targets:write" in text_of(await console.submit("/runs/new", {"hosts": "new.test"}))
+    assert "targets:write" in text_of(await console.submit("/runs/new", {"target": "new.test"}))
     assert not select(await console.open("/"), ".stats, .chart, table")

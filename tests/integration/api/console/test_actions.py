@@ -41,8 +41,8 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue None known 0 Never"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     ("/inventory/hosts/{idle_host_id}/delete", {}, "not 127.8.0.9"),
-    ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
-    ("/runs/new", {"tags": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
+    ("/runs/new", {"target": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
+    ("/runs/new", {"tag": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
     ("/targets/{other_target_id}/delete", {}, "not 127.8.0.0/28"),
     ("/runs/{open_run_id}/priority", {"priority": "high"}, "Priority High"),
     ("/runs/{open_run_id}/pause", {}, "Release check ! Paused"),
@@ -53,7 +53,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/findings/{finding_id}/retest", {}, "Retesting."),
     ("/jobs/{job_id}/rerun", {}, "Rerun of"),
     ("/runs/{run_id}/rerun", {"from_step": "http"}, "Rerun of"),
-    ("/schedules/new", {"name": "Blue", "tags": "blue"}, "Tags blue"),
+    ("/schedules/new", {"name": "Blue", "tag": "blue"}, "Scope tag blue"),
     ("/schedules/{schedule_id}/edit", {"time_zone": "Asia/Tokyo"}, "17:00:00 UTC"),
     ("/schedules/{schedule_id}/run", {}, "Run started."),
     ("/schedules/{schedule_id}/pause", {}, "! Paused"),
@@ -223,14 +223,14 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
     api: ApiHarness, console: ConsoleClient
 ) -> None:
     for path, values, field in [
-        ("/runs/new", {"hosts": "good.test\n10.0.0.1", "priority": "low"}, "hosts"),
-        ("/runs/new", {"hosts": "good.test", "ports": "99999"}, "ports"),
-        ("/runs/new", {"hosts": "good.test", "resolver": "no where"}, "resolver"),
-        ("/runs/new", {"priority": "low"}, "hosts"),
+        ("/runs/new", {"target": "good.test\n10.0.0.1", "priority": "low"}, "target"),
+        ("/runs/new", {"target": "good.test", "ports": "99999"}, "ports"),
+        ("/runs/new", {"target": "good.test", "resolver": "no where"}, "resolver"),
+        ("/runs/new", {"priority": "low"}, "target"),
         ("/targets/new", {"text": f"good.test\n{HOSTILE}"}, "text"),
         ("/targets/new", {"text": f"good.test,{HOSTILE}"}, "text"),
-        ("/schedules/new", {"name": "n", "hosts": "good.test", "repeat": "custom", "cron": "often"}, "cron"),
-        ("/schedules/new", {"name": "n", "hosts": "good.test", "time_zone": "Mars"}, "time_zone"),
+        ("/schedules/new", {"name": "n", "target": "good.test", "repeat": "custom", "cron": "often"}, "cron"),
+        ("/schedules/new", {"name": "n", "target": "good.test", "time_zone": "Mars"}, "time_zone"),
         ("/scope/ranges/new", {"cidr": "10.0.0.1/8"}, "cidr"),
         ("/scope/networks/new", {"name": "n", "cidrs": "office"}, "cidrs"),
         ("/scope/exclusions/new", {"host": "10.0.0.1-9", "allow_unknown_hosts": "true"}, "host"),
@@ -251,7 +251,7 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
             response
         )
         assert {name: form_values(response)[name][0] for name in values} == values
-    response = await console.submit("/runs/new", {"hosts": "good.test", "definition": "a\0b"})
+    response = await console.submit("/runs/new", {"target": "good.test", "definition": "a\0b"})
     assert "Definition:" in text_of(response, "[role=alert]")
     assert not await api.pool.fetch("SELECT FROM targets")
 

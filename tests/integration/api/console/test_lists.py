@@ -97,7 +97,7 @@ async def test_csv_has_every_matching_page_and_no_formulas(
 
 
 async def test_rare_options_are_folded_until_they_have_a_value_or_an_error(console: ConsoleClient) -> None:
-    refused = await console.submit("/runs/new", {"hosts": "good.test", "resolver": "no where"})
+    refused = await console.submit("/runs/new", {"target": "good.test", "resolver": "no where"})
 
     assert select(await console.open("/runs/new"), "details:not([open]) #field-resolver")
     assert select(await console.open("/runs/new?priority=low"), "details[open] #field-priority")
@@ -110,5 +110,5 @@ async def test_a_run_of_a_built_in_definition_is_named_after_its_targets(
     targets = [
         (await caller.http.post("/v1/targets", json={"value": f"{name}.test"})).json()["id"] for name in "ab"
     ]
-    await caller.http.post("/v1/runs", json={"definition": "domain_discovery", "targets": targets})
+    await caller.http.post("/v1/runs", json={"definition": "domain_discovery", "scope": {"targets": targets}})
     assert "Scan of a.test and 1 more" in text_of(await console.open("/runs"))

@@ -20,12 +20,12 @@ DEFINITION = "name: dns\r\njobs:\r\n  names:\r\n    run: dnsprobe"
 async def test_a_refused_range_leads_to_the_page_on_which_an_operator_allows_it(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
-    for path, field in (("/runs/new", "hosts"), ("/targets/new", "text")):
+    for path, field in (("/runs/new", "target"), ("/targets/new", "text")):
         assert links_of(await console.submit(path, {field: "192.168.1.0/24"}), "[role=alert] a") == ["/scope"]
     async with signed_in(api, caller.workspace_id, "admins", "bo") as admin:
         assert (await admin.http.get("/scope/ranges/new")).status_code == 403
     await console.submit("/scope/ranges/new", {"cidr": "192.168.1.0/24"})
-    assert "Run started." in text_of(await console.submit("/runs/new", {"hosts": "192.168.1.0/24"}))
+    assert "Run started." in text_of(await console.submit("/runs/new", {"target": "192.168.1.0/24"}))
 
 
 async def test_validating_a_definition_names_its_errors_and_saves_nothing(
@@ -60,7 +60,7 @@ async def test_editing_a_schedule_keeps_what_the_form_cannot_show(
     request = {
         "name": "n",
         "every_s": 7200,
-        "targets": [target.json()["id"]],
+        "scope": {"targets": [target.json()["id"]]},
         "definition": {"name": "d", "jobs": {"a": {"run": "portprobe"}}},
         "config": {"a": {"ports": "22"}, "*": {"ports": "80"}},
     }
@@ -71,10 +71,10 @@ async def test_editing_a_schedule_keeps_what_the_form_cannot_show(
     assert (after["run"], after["spec"]) == (before["run"], before["spec"])
 
     edited = await console.submit(
-        f"{path}/edit", {"repeat": "* * 0", "at": "07:30", "hosts": "b.test", "ports": ""}
+        f"{path}/edit", {"repeat": "* * 0", "at": "07:30", "target": "b.test", "ports": ""}
     )
     assert "Every Sunday at 07:30 (UTC)" in text_of(edited)
-    assert "Targets b.test If" in text_of(edited)
+    assert "Scope target b.test If" in text_of(edited)
     assert form_values(await console.open(f"{path}/edit"))["ports"] == [""]
 
 

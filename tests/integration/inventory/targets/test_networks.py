@@ -45,7 +45,9 @@ async def move_target(caller: Caller, target_id: str, network: str | None) -> ht
 
 async def start_run(caller: Caller, target_id: str) -> str:
     """Start a one-step run on a target and return its id."""
-    response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, "targets": [target_id]})
+    response = await caller.http.post(
+        "/v1/runs", json={"definition": DEFINITION, "scope": {"targets": [target_id]}}
+    )
     assert response.status_code == 202, response.text
     return str(response.json()["run_id"])
 

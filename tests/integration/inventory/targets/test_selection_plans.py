@@ -6,9 +6,11 @@ from uuid import UUID
 
 import pytest
 
+from runlane.db import query
 from runlane.db.connection import Pool
 from runlane.inventory import assets
 from runlane.inventory.targets import selection
+from runlane_sdk import Scope
 from tests.support.factories import insert_workspace
 from tests.support.query_plans import count_discarded_rows
 
@@ -39,10 +41,10 @@ async def test_only_the_chosen_targets_are_read(pool: Pool, workspace_id: UUID) 
     await pool.execute("ANALYZE targets")
     new = await insert_workspace(pool, "new", [])
     ids = (await add_targets(pool, new))[:CHOSEN]
-    source = selection.source_from_selection(selection.TargetSelection(ids))
+    source = selection.source_from_scope(Scope(targets=list(map(str, ids))))
     statements: dict[str, tuple[Any, ...]] = {
         "missing": (selection._MISSING, new, ids),
-        "selection": (f"SELECT $2::int FROM ({source.query}) source", new, 0, *source.values),  # noqa: S608
+        "selection": query.to_sql(source.query, workspace_id=new, **source.params),
         "assets": (assets._ENSURE, new, ids, None),
     }
 

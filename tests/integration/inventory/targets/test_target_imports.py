@@ -46,7 +46,7 @@ async def test_reimport_only_adds_missing_targets_and_tags(api: ApiHarness, pool
         more = await caller.http.post(
             "/v1/targets/import", json={"format": "csv", "text": "example.com,c a\n8.8.8.8"}
         )
-        tagged = (await caller.http.get("/v1/targets?tag=a&tag=c")).json()["items"]
+        tagged = (await caller.http.get("/v1/targets?tag=c")).json()["items"]
         listed = (await other_tenant.http.get("/v1/targets")).json()["items"]
 
     counts = [

@@ -34,7 +34,7 @@ async def test_update_requires_the_current_etag_and_reaches_temporal(
     unconditional = await edit(None, cron="@daily")
     edited = await edit(read.headers["etag"], every_s=7200, name="often", priority="high")
     stale = await edit(read.headers["etag"], cron="@daily")
-    invalid = await edit(edited.headers["etag"], cron="61 * * * *", targets=[])
+    invalid = await edit(edited.headers["etag"], cron="61 * * * *", scope={"targets": []})
     taken = await edit(edited.headers["etag"], name="other")
     await schedule_harness.relay()
 
@@ -45,10 +45,10 @@ async def test_update_requires_the_current_etag_and_reaches_temporal(
         (taken, 409, "schedule.duplicate"),
     ):
         assert_problem(response, status, code)
-    assert invalid.json()["fields"].keys() == {"cron", "targets"}
+    assert invalid.json()["fields"].keys() == {"cron", "scope.targets"}
     shown = edited.json()
     assert (shown["name"], shown["spec"]["cron"], shown["spec"]["every_s"]) == ("often", None, 7200)
-    assert (shown["run"]["targets"], shown["run"]["priority"]) == ([schedule_harness.target], "high")
+    assert (shown["run"]["scope"]["targets"], shown["run"]["priority"]) == (["lab.test"], "high")
     assert shown["version"] == read.json()["version"] + 1
     assert (await schedule_harness.describe(schedule)).spec.intervals[0].every == timedelta(hours=2)
     expected_at = await schedule_harness.api.pool.fetchval(
@@ -135,7 +135,7 @@ async def test_tags_are_resolved_at_firing_time(
     http = schedule_harness.caller.http
     old = {"text": "old.test,shop lab", "format": "csv"}
     await http.post("/v1/targets/import", json=old)
-    schedule = await schedule_harness.create(targets=[], tags=["shop", "lab"], overlap="allow")
+    schedule = await schedule_harness.create(scope={"tags": ["shop", "lab"]}, overlap="allow")
     await schedule_harness.api.pool.execute("UPDATE targets SET tags = '{}'")
 
     empty = await schedule_harness.fire(schedule, 0)

@@ -230,14 +230,14 @@ async def test_sweep_finds_missed_firings_around_one_that_ran(
 
 async def test_all_validation_errors_are_reported_at_once(schedule_harness: ScheduleHarness) -> None:
     body = {
-        "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "targets": [str(uuid4())],
+        "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "scope": {"targets": [str(uuid4())]},
         "definition": {"name": "x", "jobs": {"a": {"run": "nothing"}}},
     }  # fmt: skip
 
     response = await schedule_harness.caller.http.post("/v1/schedules", json=body)
 
     problem = assert_problem(response, 422, "schedule.invalid")
-    assert problem["fields"].keys() == {"cron", "time_zone", "targets", "jobs.a.run"}  # type: ignore[attr-defined]
+    assert problem["fields"].keys() == {"cron", "time_zone", "scope.targets", "jobs.a.run"}  # type: ignore[attr-defined]
 
 
 async def test_schedules_are_unique_by_name_and_private_to_their_workspace(
@@ -247,7 +247,7 @@ async def test_schedules_are_unique_by_name_and_private_to_their_workspace(
     body = {
         "name": "nightly",
         "definition": "domain_discovery",
-        "targets": [schedule_harness.target],
+        "scope": {"targets": [schedule_harness.target]},
     } | YEARLY
 
     duplicate = await schedule_harness.caller.http.post("/v1/schedules", json=body)

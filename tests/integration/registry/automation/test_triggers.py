@@ -148,7 +148,7 @@ async def test_self_triggering_definition_stops_at_the_hop_limit(
 ) -> None:
     await save(caller, "again", on=[{"event": "workflow.run.completed", "definitions": "again"}])
     await save(caller, "other", on=[{"event": "workflow.run.completed", "definitions": ["unknown"]}])
-    body = {"definition": "again", "targets": [await api.add_target(caller)]}
+    body = {"definition": "again", "scope": {"targets": [await api.add_target(caller)]}}
     await caller.http.post("/v1/runs", json=body)
 
     while await end_runs(api):
@@ -169,18 +169,19 @@ async def test_finding_triggers_only_definitions_with_matching_filters(
         "plain": event,
         "grave": {"event": event, "severity": ["high", "critical"]},
         "tool": {"event": event, "tools": ["webcheck", "nuclei"]},
-        "tag": {"event": event, "tags": ["shop"], "severity": "high"},
+        "tag": {"event": event, "scope": {"tags": ["shop"]}, "severity": "high"},
     }
     others = {
         "light": {"event": event, "severity": "low"},
         "scanner": {"event": event, "tools": ["nuclei"]},
-        "untagged": {"event": event, "tags": ["lab"]},
+        "untagged": {"event": event, "scope": {"tags": ["lab"]}},
         "asset": "asset.discovered",
     }
+    await caller.http.post("/v1/targets/import", json={"format": "csv", "text": "other.test,lab"})
+    target = await api.add_target(caller)
+    await api.pool.execute("UPDATE targets SET tags = '{shop}' WHERE id = $1", target)
     for name, on in (matching | others).items():
         await save(caller, name, on=[on])
-    target = await api.add_target(caller)
-    await api.pool.execute("UPDATE targets SET tags = '{shop}'")
     run_id = UUID(await api.start_run(caller, target))
     asset_id = await api.pool.fetchval("SELECT id FROM assets")
     await api.pool.execute("DELETE FROM pending_triggers")

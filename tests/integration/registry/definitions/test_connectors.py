@@ -278,7 +278,7 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
             "/v1/runs?plan=true",
             json={
                 "definition": {"name": "t", "jobs": {"a": {"run": "echo"}}},
-                "targets": [await api.add_target(own)],
+                "scope": {"targets": [await api.add_target(own)]},
             },
         )
         on = await terminal.run("config", "connector", "enable", "echo")
@@ -289,7 +289,8 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
         malformed = await own.http.post("/v1/connectors", json={"manifest": "a: [b"})
         host_network = await own.http.post("/v1/connectors", json={"manifest": {**ECHO, "network": "host"}})
         unknown = await other_tenant.http.post(
-            "/v1/runs", json={"definition": {"name": "t", "jobs": {"a": {"run": "echo"}}}, "targets": []}
+            "/v1/runs",
+            json={"definition": {"name": "t", "jobs": {"a": {"run": "echo"}}}, "scope": {"targets": []}},
         )
 
     assert invalid.code != 0

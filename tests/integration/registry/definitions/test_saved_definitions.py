@@ -26,7 +26,7 @@ async def test_run_keeps_the_version_that_it_started_with(
 ) -> None:
     definition = await save(caller)
     target = await api.add_target(caller)
-    body = {"definition": "look", "targets": [target]}
+    body = {"definition": "look", "scope": {"targets": [target]}}
 
     first = (await caller.http.post("/v1/runs", json=body)).json()["run_id"]
     await save(caller, tool="portprobe")
@@ -63,12 +63,12 @@ async def test_versions_are_listed_with_their_author(caller: Caller) -> None:
 async def test_deleted_or_cross_workspace_definition_is_unknown(api: ApiHarness, caller: Caller) -> None:
     definition = await save(caller)
     async with api.caller("theirs") as other:
-        body = {"definition": "look", "targets": [await api.add_target(other)]}
+        body = {"definition": "look", "scope": {"targets": [await api.add_target(other)]}}
         cross_tenant = await other.http.post("/v1/runs", json=body)
         hidden = [await other.http.get(f"/v1/definitions/{definition}{end}") for end in ("", "/versions")]
     await caller.http.delete(f"/v1/definitions/{definition}")
     deleted = await caller.http.post(
-        "/v1/runs", json={"definition": "look", "targets": [await api.add_target(caller)]}
+        "/v1/runs", json={"definition": "look", "scope": {"targets": [await api.add_target(caller)]}}
     )
 
     for response in hidden:

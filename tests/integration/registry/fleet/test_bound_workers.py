@@ -73,7 +73,7 @@ async def test_network_targets_are_scanned_only_by_bound_workers(deployment: Wor
         }
 
         async def begin() -> str:
-            body = {"definition": definition, "targets": [inside]}
+            body = {"definition": definition, "scope": {"targets": [inside]}}
             return str((await http.post("/v1/runs", json=body)).json()["run_id"])
 
         async def why(run_id: str) -> str:

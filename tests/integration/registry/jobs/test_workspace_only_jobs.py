@@ -18,6 +18,7 @@ from runlane.registry.runs.explain import explain_job
 from runlane.registry.runs.plan import build_plan, draft_run
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
+from runlane_sdk import Scope
 from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import enroll
 
@@ -143,7 +144,13 @@ async def test_plan_routes_private_jobs_like_the_run(harness: RoutingHarness) ->
     await harness.begin(("ip", INSIDE), ("ip", OUTSIDE))
     targets = [row["id"] for row in await harness.pool.fetch("SELECT id FROM targets")]
     request = RunRequest(
-        harness.workspace_id, PORTS.as_json(), targets, "test", Priority.NORMAL, {}, created_by="me"
+        harness.workspace_id,
+        PORTS.as_json(),
+        Scope(targets=targets),
+        "test",
+        Priority.NORMAL,
+        {},
+        created_by="me",
     )
 
     async with harness.pool.acquire() as conn, conn.transaction():

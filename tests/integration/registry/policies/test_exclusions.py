@@ -219,7 +219,7 @@ async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiHarn
         seen = (await owner.http.get("/v1/exclusions")).json()["items"]
         lifted = await owner.http.delete(f"/v1/exclusions/{created['id']}")
         target = (await owner.http.post("/v1/targets", json={"value": "base.mil"})).json()["id"]
-        run = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}, "targets": [target]}
+        run = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}, "scope": {"targets": [target]}}
         plan = (await owner.http.post("/v1/runs?plan=true", json=run)).json()
 
     assert (created["workspace_id"], created["scope"]["hosts"]) == (None, ["*.mil"])

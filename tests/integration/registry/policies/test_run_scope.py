@@ -38,7 +38,7 @@ async def test_scope_binds_the_run_and_its_rerun_only(
                SELECT workspace_id, id, unnest('{b.a.test,c.b.a.test}'::text[]), '{192.0.2.1}', now(), now()
                FROM targets"""
         )
-        body = {"definition": DEFINITION, "targets": [target["id"]]}
+        body = {"definition": DEFINITION, "scope": {"targets": [target["id"]]}}
         scoped = (await caller.http.post("/v1/runs", json=body | scope)).json()["run_id"]
         other = (await caller.http.post("/v1/runs", json=body)).json()["run_id"]
         assert await list_hosts(scoped) == hosts

@@ -22,7 +22,7 @@ async def test_open_run_quota_rejects_runs_until_one_ends(
     api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute("UPDATE workspaces SET max_open_runs = 2 WHERE id = $1", caller.workspace_id)
-    body = RUN | {"targets": [await api.add_target(caller)]}
+    body = RUN | {"scope": {"targets": [await api.add_target(caller)]}}
 
     responses = await asyncio.gather(*(caller.http.post("/v1/runs", json=body) for _ in range(5)))
     accepted = [response.json() for response in responses if response.status_code == 202]

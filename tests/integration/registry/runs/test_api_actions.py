@@ -32,7 +32,7 @@ class IdleRun:
 
 async def start(api: ApiHarness, caller: Caller) -> IdleRun:
     target = await api.add_target(caller)
-    response = await caller.http.post("/v1/runs", json={"definition": GRAPH, "targets": [target]})
+    response = await caller.http.post("/v1/runs", json={"definition": GRAPH, "scope": {"targets": [target]}})
     run = str(response.json()["run_id"])
     jobs = (await caller.http.get("/v1/jobs", params={"run": run, "step": "a"})).json()["items"]
     return IdleRun(run, jobs[0]["id"])
@@ -71,7 +71,7 @@ async def test_actions_on_another_workspace_return_404(api: ApiHarness, caller: 
         (f"/v1/jobs/{other.job}/priority", {"priority": "high"}, "job.not_found"),
         (f"/v1/jobs/{other.job}/rerun", {}, "job.not_found"),
         ("/v1/jobs/cancel", {"run": other.run}, "run.not_found"),
-        ("/v1/jobs/cancel", {"target": str(uuid4())}, "target.not_found"),
+        ("/v1/jobs/cancel", {"scope": {"targets": [str(uuid4())]}}, "target.not_found"),
         (f"{step}/cancel", {}, "run.not_found"),
         (f"{step}/priority", {"priority": "high"}, "run.not_found"),
         (f"/v1/runs/{other.run}/priority", {"priority": "high"}, "run.not_found"),

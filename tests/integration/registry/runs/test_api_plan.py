@@ -26,7 +26,11 @@ async def test_plan_reports_jobs_and_workers_without_writing(
     api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     targets = [await api.add_target(caller, f"h{number}.lab.test") for number in range(3)]
-    body = {"definition": "domain_discovery", "targets": targets, "config": {"*": {"timeout_s": 5}}}
+    body = {
+        "definition": "domain_discovery",
+        "scope": {"targets": targets},
+        "config": {"*": {"timeout_s": 5}},
+    }
     before = await _rows(pool)
 
     missing = await caller.http.post("/v1/runs?plan=true", json=body)
@@ -55,9 +59,24 @@ async def test_plan_reports_jobs_and_workers_without_writing(
 async def test_plan_is_validated_like_a_start(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     for body, query, status, code in (
-        ({"definition": "domain_discovery", "targets": [str(uuid4())]}, "plan=true", 404, "target.not_found"),
-        ({"definition": "no_such", "targets": [target]}, "plan=true", 422, "definition.unknown"),
-        ({"definition": "domain_discovery", "targets": [target]}, "plan=perhaps", 422, "request.invalid"),
-        ({"definition": "domain_discovery", "targets": [target]}, "dry=true", 422, "request.invalid"),
+        (
+            {"definition": "domain_discovery", "scope": {"targets": [str(uuid4())]}},
+            "plan=true",
+            404,
+            "target.not_found",
+        ),
+        ({"definition": "no_such", "scope": {"targets": [target]}}, "plan=true", 422, "definition.unknown"),
+        (
+            {"definition": "domain_discovery", "scope": {"targets": [target]}},
+            "plan=perhaps",
+            422,
+            "request.invalid",
+        ),
+        (
+            {"definition": "domain_discovery", "scope": {"targets": [target]}},
+            "dry=true",
+            422,
+            "request.invalid",
+        ),
     ):
         assert_problem(await caller.http.post(f"/v1/runs?{query}", json=body), status, code)

@@ -32,7 +32,7 @@ async def _rows(pool: Pool) -> dict[str, int]:
 
 
 def _discovery(target: str, **more: object) -> dict[str, object]:
-    return {"definition": "domain_discovery", "targets": [target], **more}
+    return {"definition": "domain_discovery", "scope": {"targets": [target]}, **more}
 
 
 async def test_run_is_stored_while_temporal_is_unavailable(
@@ -91,9 +91,9 @@ async def test_invalid_run_is_rejected_without_writing(api: ApiHarness, caller: 
         (_discovery(target) | {"definition": unknown_tool}, 422, "definition.invalid", "jobs.a.run"),
         (_discovery(target) | {"definition": CYCLE}, 422, "definition.invalid", "jobs.a.needs"),
         (_discovery(target) | {"definition": {}}, 422, "definition.invalid", "jobs"),
-        (_discovery(target) | {"targets": []}, 422, "run.no_target", "targets"),
-        (_discovery(target) | {"targets": ["x"]}, 422, "request.invalid", "targets.0"),
-        (_discovery(target, tags=["x" * 65]), 422, "request.invalid", "tags.0"),
+        (_discovery(target) | {"scope": {"targets": []}}, 422, "run.no_target", "scope.targets"),
+        (_discovery(target) | {"scope": {"targets": [""]}}, 422, "request.invalid", "scope.targets.0"),
+        (_discovery(target, scope={"tags": ["x" * 256]}), 422, "request.invalid", "scope.tags.0"),
         (_discovery(target, name="a\x1b[2J"), 422, "request.invalid", "name"),
         (_discovery(target, priority="now"), 422, "request.invalid", "priority"),
         (_discovery(target, colour="red"), 422, "request.invalid", "colour"),

@@ -43,7 +43,7 @@ async def test_repeated_request_does_not_start_the_workflow_again(
     api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     target = await api.add_target(caller)
-    body = {"definition": "domain_discovery", "targets": [target]}
+    body = {"definition": "domain_discovery", "scope": {"targets": [target]}}
     headers = {"Idempotency-Key": "once"}
 
     responses = [await caller.http.post("/v1/runs", json=body, headers=headers) for _ in range(2)]

@@ -9,7 +9,10 @@ pytestmark = pytest.mark.integration
 
 async def start_port_scan(api: ApiHarness, caller: Caller, target: str) -> str:
     steps = {"ports": {"run": "portprobe"}, "http": {"run": "webprobe", "needs": ["ports"]}}
-    body = {"definition": {"name": "scan", "jobs": steps}, "targets": [await api.add_target(caller, target)]}
+    body = {
+        "definition": {"name": "scan", "jobs": steps},
+        "scope": {"targets": [await api.add_target(caller, target)]},
+    }
     return str((await caller.http.post("/v1/runs", json=body)).json()["run_id"])
 
 

@@ -42,7 +42,7 @@ async def analyst(api: ApiHarness, admin: Caller) -> AsyncIterator[Caller]:
 
 @pytest.fixture
 async def run(api: ApiHarness, admin: Caller) -> dict[str, Any]:
-    return {"targets": [await api.add_target(admin)], "definition": definition(config=INTRUSIVE)}
+    return {"scope": {"targets": [await api.add_target(admin)]}, "definition": definition(config=INTRUSIVE)}
 
 
 async def test_option_that_may_change_a_target_needs_the_flag_and_the_permission(
@@ -150,7 +150,7 @@ async def test_analyst_cannot_use_what_an_administrator_saved(
         await analyst.http.post(f"{schedule}/run"),
         await analyst.http.post(f"{schedule}/resume"),
         await analyst.http.patch(
-            schedule, json={"tags": ["all"]}, headers={"If-Match": f'"{paused["version"]}"'}
+            schedule, json={"scope": {"hosts": ["lab.test"]}}, headers={"If-Match": f'"{paused["version"]}"'}
         ),
     ):
         assert_problem(response, 403, "run.intrusive")

@@ -33,7 +33,7 @@ async def test_disabled_noop_cannot_be_started_planned_or_rerun(
     await harness.cancel(run_id)
     job_id, target_id = await harness.row("SELECT id, target_id FROM jobs")
     await seed_tools(harness.pool, enable_noop=False)
-    body = {"definition": HANGING, "targets": [str(target_id)]}
+    body = {"definition": HANGING, "scope": {"targets": [str(target_id)]}}
 
     for response in (
         await caller.http.post("/v1/runs", json=body),

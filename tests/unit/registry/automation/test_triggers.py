@@ -27,8 +27,8 @@ def test_trigger_events_are_catalog_events_about_targets() -> None:
         ("request", None),
         ({"event": "vulnerability.detected", "severity": "high"},
          [{"event": "vulnerability.detected", "severity": ["high"]}]),
-        ([{"event": "workflow.run.completed", "definitions": ["a", "b"], "tags": "shop"}],
-         [{"event": "workflow.run.completed", "definitions": ["a", "b"], "tags": ["shop"]}]),
+        ([{"event": "workflow.run.completed", "definitions": ["a", "b"], "scope": {"tags": "shop"}}],
+         [{"event": "workflow.run.completed", "definitions": ["a", "b"], "scope": {"tags": ["shop"]}}]),
     ],
 )  # fmt: skip
 def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: object) -> None:
@@ -44,11 +44,14 @@ def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: objec
         ([7], {"on.0"}),
         ({"event": "target.created", "severity": "high"}, {"on.0.severity"}),
         (
-            {"event": "vulnerability.detected", "severity": "grave", "tags": []},
-            {"on.0.severity", "on.0.tags"},
+            {"event": "vulnerability.detected", "severity": "grave", "tools": []},
+            {"on.0.severity", "on.0.tools"},
         ),
-        ({"event": "asset.discovered", "tools": [1], "tags": "x" * 101}, {"on.0.tools.0", "on.0.tags.0"}),
-        ({"event": "request", "tags": ["x"]}, {"on.0.tags"}),
+        (
+            {"event": "asset.discovered", "tools": [1], "scope": {"tags": ""}},
+            {"on.0.tools.0", "on.0.scope.tags.0"},
+        ),
+        ({"event": "request", "tools": ["x"]}, {"on.0.tools"}),
         (["target.created"] * 21, {"on"}),
     ],
 )
