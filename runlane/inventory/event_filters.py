@@ -62,6 +62,10 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   UNION ALL
   SELECT s.id, NULL, ltrim(entry, '*.'), entry ~ '[*/]', NULL
   FROM scheduled s, jsonb_array_elements_text(s.scope -> 'hosts') entry
+  UNION ALL
+  SELECT s.id, a.network_id, a.value, false, NULL
+  FROM scheduled s, jsonb_array_elements_text(s.scope -> 'projects') entry,
+    {lookup_sql("project_assets", "project_id = entry::uuid")} m, {lookup_sql("assets", "id = m.asset_id")} a
 ), hosts AS MATERIALIZED (
   SELECT $1::uuid AS workspace_id, p.ref, p.network_id, p.value, p.is_tree, at.path,
     at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses

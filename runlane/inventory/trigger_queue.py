@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG, Envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
@@ -25,22 +25,31 @@ FINDING_EVENT: Final = EVENT_CATALOG.vulnerability.detected.name
 
 TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
 """SQL that expands the triggers of the definition aliased `d` into numbered rows aliased `o`."""
-TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
-"""SQL for the event name of the trigger aliased `o`."""
+TRIGGER_TYPES_SQL: Final = "coalesce(o.entry -> 'types', jsonb_build_array(o.entry))"
+"""SQL for the JSON array of the event types of the trigger aliased `o`."""
+
+
+def severity_matches_sql(severity: str) -> str:
+    """Build a condition for whether a finding's severity meets the minimum of the trigger aliased `o`.
+
+    NULL stands for another event, and passes: a stored trigger has only the types that can meet its minimum.
+    """
+    rank = f"array_position(ARRAY{[each.value for each in Severity]}, {{}})".format
+    return f"""({rank(severity)} < {rank("o.entry ->> 'min_severity'")}) IS NOT TRUE"""
 
 
 def filter_matches_sql(key: str, value: str) -> str:
     """Build a SQL condition for whether an event passes one filter of a trigger that starts a scan.
 
     `key` names the filter, and `value` is a SQL expression for the event's value. For example, with the key
-    `severity`, the trigger `{"severity": ["high"]}` accepts only the value `high`. A trigger without that key
+    `tools`, the trigger `{"tools": ["mine"]}` accepts only the value `mine`. A trigger without that key
     accepts any value. The query must provide the trigger's JSON as `o.entry`.
     """
     return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
 
 
 _SUBSCRIBED_EVENTS: Final = f"""
-SELECT DISTINCT {TRIGGER_EVENT_SQL} AS event
+SELECT DISTINCT jsonb_array_elements_text({TRIGGER_TYPES_SQL}) AS event
 FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 """
@@ -62,8 +71,8 @@ JOIN targets t ON t.workspace_id = $1 AND t.id = coalesce(scanned.id, e.target_i
 LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = $2
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")}
-  AND {filter_matches_sql("severity", "e.severity")}
+WHERE {TRIGGER_TYPES_SQL} ? e.event AND {filter_matches_sql("tools", "$9::text")}
+  AND {severity_matches_sql("e.severity")}
   AND (e.event <> '{FINDING_EVENT}' OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
   AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
@@ -76,7 +85,7 @@ WITH matching AS MATERIALIZED (
   FROM job_histories h
   JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
   CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-  WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
+  WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_TYPES_SQL} ? $2
     AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
 )
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)

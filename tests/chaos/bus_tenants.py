@@ -40,7 +40,7 @@ NETWORKS: Final = "127.0.0.0/8"
 
 _SCAN: Final = {
     "name": "chaos",
-    "on": [{"event": "project.assets.added", "scope": {"projects": [PROJECT]}}],
+    "on": [{"types": ["project.assets.added"], "scope": {"projects": [PROJECT]}}],
     "jobs": {"only": {"run": "noop"}},
 }
 

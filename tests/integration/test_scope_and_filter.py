@@ -9,7 +9,7 @@ import csv
 import io
 import json
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,11 +19,14 @@ from uuid import UUID, uuid4
 import httpx2
 import pytest
 
+from api.streaming.feed_hub import FeedHub
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bridge.events import BusEvent, Envelope
+from runlane.alerts.notifications.feeds import BusFeed, FeedFilter, FeedItem
+from runlane.bridge.events import BusEvent, Envelope, Severity
+from runlane.bridge.events.filters import EventFacts
 from runlane.core.errors import Refused
 from runlane.db.connection import Pool
-from runlane.inventory import trigger_queue
+from runlane.inventory import event_filters, trigger_queue
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.inventory.scopes import resolve_scope
 from runlane.processes.queue_worker import check_scopes
@@ -220,7 +223,7 @@ async def schedule(site: Site, scope: Scope) -> set[str]:
 async def fire_trigger(
     site: Site, scope: Scope, event: str, queue: Callable[..., Awaitable[None]]
 ) -> set[str]:
-    on = {"event": event, "scope": scope.as_json()}
+    on = {"types": [event], "scope": scope.as_json()}
     saved = await site.send("PUT", "/definitions", {"definition": DEFINITION | {"on": [on]}})
     async with site.pool.acquire() as conn, conn.transaction():
         await queue(conn)
@@ -489,9 +492,8 @@ async def stream(site: Site, events: Events, wanted: EventFilter, path: str = "e
         await notify(site.pool, events)
     query = wanted.as_query() | {"last_event_id": 0}
     async with (
-        served(site.api.app) as url,
         httpx2.AsyncClient(headers=site.caller.http.headers, trust_env=False, timeout=60) as client,
-        client.stream("GET", f"{url}/v1/{path}/stream", params=query) as response,
+        client.stream("GET", f"{site.ids['server']}/v1/{path}/stream", params=query) as response,
     ):
         if response.is_error:
             raise Refusal((await response.aread()).decode())
@@ -528,7 +530,14 @@ RECEIVERS: Final[dict[str, Receiver]] = {
 }
 
 
+@pytest.fixture
+async def server(site: Site) -> AsyncIterator[None]:
+    async with served(site.api.app) as site.ids["server"]:
+        yield
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("name", RECEIVERS)
 async def test_feature_takes_every_form_of_event_filter(site: Site, name: str) -> None:
     events, hosts = [], {}
@@ -547,3 +556,142 @@ async def test_feature_takes_every_form_of_event_filter(site: Site, name: str) -
         with pytest.raises((Refusal, Refused)) as refused:
             await RECEIVERS[name](site, events, EventFilter(**form))
         assert message in str(refused.value), form
+
+
+SCOPES: Final = {
+    "lab": Scope(targets=["lab.test"]),
+    "dev": Scope(tags=["unstable"]),
+    "www": Scope(hosts=["www.shop.test"]),
+    "data": Scope(projects=["data"]),
+    "range": Scope(hosts=["127.0.0.0/24"]),
+}
+
+
+async def find_scopes(
+    site: Site, subject: str = "", event_type: str = "job.failed", **data: object
+) -> set[str]:
+    """Return the names of the `SCOPES` that contain an event."""
+    key, found = site.caller.workspace_id, set()
+    async with site.pool.acquire() as conn:
+        for name, scope in SCOPES.items():
+            wanted = await event_filters.resolve_filter(conn, key, EventFilter(scope=scope))
+            event = EventFacts(key, event_type, Severity.HIGH, subject, data)
+            found |= {name for _ in await event_filters.select_events(conn, key, wanted, [event])}
+    return found
+
+
+async def get_id(site: Site, table: str, value: str) -> UUID:
+    return UUID(await site.pool.fetchval(f"SELECT id::text FROM {table} WHERE value = $1", value))  # noqa: S608
+
+
+async def test_event_about_several_hosts_is_in_every_scope_that_has_one(site: Site) -> None:
+    for selected, expected in (
+        (Scope(targets=["lab.test"]), {"lab", "dev", "data"}),
+        (Scope(tags=["unstable"]), {"lab", "dev"}),
+        (Scope(targets=["shop.test", "127.0.0.2/31"]), {"www", "data", "range"}),
+        (Scope(hosts=["www.shop.test"]), {"www"}),
+        (Scope(hosts=["pay.shop.test"]), {"data"}),
+        (Scope(projects=["data"]), {"lab", "data"}),
+    ):
+        body = {
+            "name": str(selected),
+            "definition": DEFINITION,
+            "cron": "@daily",
+            "scope": selected.as_json(),
+        }
+        schedule = await site.send("POST", "/schedules", body)
+        assert await find_scopes(site, run_id=await start(site, selected)) == expected, selected
+        assert await find_scopes(site, schedule_id=schedule["id"]) == expected, selected
+
+
+async def test_event_concerns_its_most_specific_reference(site: Site) -> None:
+    run_id = await start(site, Scope(targets=["lab.test", "shop.test"]))
+    host, shop = await get_id(site, "assets", "db.lab.test"), await get_id(site, "targets", "shop.test")
+    service = await site.pool.fetchval("SELECT id FROM asset_services WHERE asset_id = $1", host)
+    job = await site.pool.fetchval("SELECT id FROM jobs WHERE spec ->> 'host' = 'www.shop.test' LIMIT 1")
+
+    assert await find_scopes(site, asset_id=host, run_id=run_id) == {"lab", "data"}
+    assert await find_scopes(site, service_id=service, run_id=run_id) == {"lab", "data"}
+    assert await find_scopes(site, job_id=job, run_id=run_id) == {"www"}
+    assert await find_scopes(site, target_id=shop, run_id=run_id) == {"www", "data"}
+    assert await find_scopes(site, f"target/{shop}", "target.updated") == {"www", "data"}
+    assert await find_scopes(site, project_id=site.ids["data"]) == {"data"}
+    assert await find_scopes(site, asset_id=uuid4(), run_id=run_id) == set()
+    assert await find_scopes(site, target_id=await get_id(site, "targets", "theirs.test")) == set()
+    assert await find_scopes(site) == set()
+
+
+@pytest.mark.breaks_invariants  # The host goes without its services.
+@pytest.mark.parametrize("change", ["missed = 0", "gone_at = now()", "deleted_at = now()"])
+async def test_project_has_the_events_of_a_host_that_it_does_not_list(site: Site, change: str) -> None:
+    host = await get_id(site, "assets", "pay.shop.test")
+    await site.pool.execute("DELETE FROM project_assets")
+    await site.pool.execute(f"UPDATE assets SET {change} WHERE id = $1", host)  # noqa: S608
+
+    assert await find_scopes(site, asset_id=host) == {"data"}
+
+
+async def finding_on(site: Site, host: str) -> Envelope:
+    event = detected(site.caller.workspace_id)
+    return event._replace(data={**event.data, "asset_id": str(await get_id(site, "assets", host))})
+
+
+async def test_tracker_closes_only_its_own_tickets_whatever_its_filter(site: Site) -> None:
+    body = {"kind": "github", "name": "ours", **INTEGRATIONS["github"], "types": ["vulnerability.detected"]}
+    created = await site.send("POST", "/integrations", body | {"scope": {"projects": ["data"]}})
+    findings = [await finding_on(site, host) for host in ("db.lab.test", "lab.test")]
+    await run_integrations_lane(site, findings)
+    assert await take_subjects(site, "deliveries") == {findings[0].subject}
+
+    changes = {"scope": {"tags": ["retail"]}, "min_severity": "critical"}
+    changed = await site.caller.http.patch(
+        f"/v1/integrations/{created['id']}", json=changes, headers={"If-Match": '"1"'}
+    )
+    assert changed.json().items() >= {"types": body["types"], "min_severity": "critical"}.items()
+    await run_integrations_lane(
+        site, [each._replace(id=uuid4(), type="vulnerability.resolved") for each in findings]
+    )
+
+    assert await take_subjects(site, "deliveries") == {findings[0].subject}
+
+
+async def test_preset_keeps_the_types_that_a_scope_allows(site: Site) -> None:
+    body = {"kind": "slack", "name": "ours", **INTEGRATIONS["slack"], "preset": "failures"}
+
+    created = await site.send("POST", "/integrations", body | {"scope": {"projects": [site.ids["data"]]}})
+
+    assert created["types"] == ["workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed"]
+    assert created["scope"]["projects"] == ["data"]
+
+
+async def test_list_of_rare_events_continues_after_an_empty_page(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(event_filters, "MAX_SEARCH_CHUNKS", 1)
+    events = [await finding_on(site, host) for host in ("db.lab.test", "lab.test", "lab.test")]
+    await sequence_events(site.pool, events)
+    query: dict[str, Any] = {"project": "data", "type": "vulnerability.*", "limit": 2}
+
+    first = await site.send("GET", "/events", **query)
+    last = await site.send("GET", "/events", after=first["next"], **query)
+
+    assert (first["items"], [row["subject"] for row in last["items"]]) == ([], [events[0].subject])
+
+
+async def test_live_stream_applies_its_scope(site: Site) -> None:
+    events = [await finding_on(site, host) for host in ("lab.test", "db.lab.test")]
+    wanted = FeedFilter(site.caller.workspace_id, None, EventFilter(scope=Scope(projects=[site.ids["data"]])))
+    await sequence_events(site.pool)
+
+    async with FeedHub(site.pool, BusFeed()).subscribe(wanted) as subscriber:
+        await sequence_events(site.pool, events)
+        first = await subscriber.items.get()
+
+    assert isinstance(first, FeedItem)
+    assert first.facts.subject == events[1].subject
+
+
+async def test_trigger_refuses_types_like_the_other_features(site: Site) -> None:
+    for form, message in FILTER_MISTAKES:
+        with pytest.raises(Refusal, match=f"{re.escape(message)}|A trigger cannot receive"):
+            await site.send("PUT", "/definitions", {"definition": DEFINITION | {"on": [form]}})

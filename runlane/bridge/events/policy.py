@@ -147,10 +147,10 @@ TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "asset.port.opened": ("tools",),
         "asset.url.discovered": ("tools",),
         "asset.technology.detected": ("tools",),
-        "vulnerability.detected": ("tools", "severity"),
+        "vulnerability.detected": ("tools",),
         "project.assets.added": (),
         "workflow.run.completed": ("definitions",),
         "workflow.run.failed": ("definitions",),
     }
 )
-"""The filters of each event that can start a run, besides the scope."""
+"""The filters of each event that can start a run, besides those of an event filter."""

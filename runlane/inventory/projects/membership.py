@@ -27,8 +27,9 @@ from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,
     MAX_HOPS,
     TRIGGER_ENTRIES_SQL,
-    TRIGGER_EVENT_SQL,
+    TRIGGER_TYPES_SQL,
     filter_matches_sql,
+    severity_matches_sql,
 )
 
 CHUNK_SIZE: Final = 1_000
@@ -216,7 +217,7 @@ JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
 CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_EVENT_SQL} = $2 AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
+WHERE {TRIGGER_TYPES_SQL} ? $2 AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
   AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
                   WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
@@ -237,7 +238,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
   LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
   WHERE v.workspace_id = $1) m""",
     f"""AND o.entry -> 'scope' ? 'projects'
-  AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
+  AND {severity_matches_sql("m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
 )
 
 

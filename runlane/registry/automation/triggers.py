@@ -24,7 +24,7 @@ from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import TargetSource
-from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_EVENT_SQL
+from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_TYPES_SQL
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 
@@ -109,7 +109,7 @@ CROSS JOIN LATERAL (
     SELECT coalesce(q.host, t.value) WHERE q.host IS NOT NULL OR t.kind <> 'cidr'
     UNION SELECT a.value FROM {contained_sql("t")} a WHERE q.host IS NULL AND a.gone_at IS NULL) h (host)
   WHERE NOT w.is_whole AND runlane_in_scope(s.scope, t.workspace_id, t.network_id, host)) chosen
-WHERE {TRIGGER_EVENT_SQL} = q.event
+WHERE {TRIGGER_TYPES_SQL} ? q.event
 """
 
 

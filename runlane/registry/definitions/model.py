@@ -25,6 +25,7 @@ from pydantic import (
     model_validator,
 )
 
+from runlane.bridge.events.filters import check_filter, list_types
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
@@ -35,7 +36,7 @@ from runlane.scanning.catalog import TOOLS, config_errors
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.adapters.options import COMMON, schema_errors
 from runlane.scanning.tools.connectors import Connector
-from runlane.scanning.tools.records import RecordSeverity
+from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
 from runlane_sdk.scope import Scope
 
 REQUEST: Final = "request"
@@ -50,15 +51,11 @@ def _as_list(value: object) -> object:
 
 
 def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
-    event = info.data.get("event")
-    supported = TRIGGER_EVENTS.get(event or "", ())
-    if event and info.field_name not in supported:
-        raise ValueError(
-            f"Event {event!r} cannot be filtered by {info.field_name!r}. "
-            f"Supported filters: {', '.join(('scope', *supported))}"
-        )
-    if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
-        raise ValueError(f"Unknown severity. Use one or more of: {', '.join(RecordSeverity)}")
+    for event in info.data.get("types", ()):
+        if info.field_name not in TRIGGER_EVENTS.get(event, ()):
+            raise ValueError(
+                f"Event {event!r} cannot be filtered by {info.field_name!r}. Remove one of the two."
+            )
     return values
 
 
@@ -71,40 +68,43 @@ _Filter = Annotated[
 
 
 class Trigger(StrictModel):
-    """An event that starts a run, with optional filters."""
+    """An event filter that starts a run. Validation replaces the patterns in `types` with their types."""
 
-    event: str
+    min_severity: MinSeverity | None = None
+    types: Annotated[list[TypePattern], Field(min_length=1, max_length=MAX_TYPES), BeforeValidator(_as_list)]
     scope: Scope = Field(default_factory=Scope)
     tools: _Filter = Field([])
-    severity: _Filter = Field([])
     definitions: _Filter = Field([])
 
     @model_validator(mode="before")
     @classmethod
     def _expand_name(cls, raw: object) -> object:
-        return {"event": raw} if isinstance(raw, str) else raw
+        return {"types": [raw]} if isinstance(raw, str) else raw
 
-    @field_validator("event")
+    @field_validator("types")
     @classmethod
-    def _check_event(cls, event: str) -> str:
-        if event != REQUEST and event not in TRIGGER_EVENTS:
-            known = ", ".join((REQUEST, *TRIGGER_EVENTS))
-            raise ValueError(f"Event {event[:64]!r} cannot trigger a run. Use one of: {known}")
-        return event
-
-    @property
-    def filters(self) -> dict[str, object]:
-        """This trigger's filters and the values that each accepts, such as `{"severity": ["high"]}`."""
-        scope = {"scope": self.scope.as_json()} if self.scope else {}
-        return self.model_dump(exclude={"event", "scope"}, exclude_unset=True) | scope
+    def _expand_types(cls, types: list[str], info: ValidationInfo) -> list[str]:
+        if types == [REQUEST]:
+            return types
+        event_filter = EventFilter(types=tuple(types), min_severity=info.data.get("min_severity"))
+        try:
+            check_filter(event_filter, TRIGGER_EVENTS, "A trigger")
+        except Invalid as error:
+            raise ValueError(error.detail) from None
+        return list_types(event_filter, TRIGGER_EVENTS)
 
     def as_json(self) -> object:
-        """Return this trigger as stored JSON: an object, or only the event name if it has no filters."""
-        return {"event": self.event, **self.filters} if self.filters else self.event
+        """Return this trigger as stored JSON: an object, or a string if it has nothing but one type."""
+        stored = {
+            name: value
+            for name, value in (self.model_dump() | {"scope": self.scope.as_json()}).items()
+            if value
+        }
+        return self.types[0] if stored == {"types": self.types[:1]} else stored
 
 
 def _distinct_events(triggers: list[Trigger]) -> list[Trigger]:
-    return list({repr(trigger): trigger for trigger in triggers if trigger.event != REQUEST}.values())
+    return list({repr(trigger): trigger for trigger in triggers if trigger.types != [REQUEST]}.values())
 
 
 Triggers = Annotated[

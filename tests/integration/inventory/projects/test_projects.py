@@ -201,8 +201,8 @@ async def test_new_assets_start_one_run_per_project_and_definition(
     one = await create_project(caller, "shop")
     two = await create_project(caller, "tagged", {"kind": "tag", "value": "lab"})
     await create_project(caller, "empty", {"kind": "tag", "value": "none"})
-    await save(caller, "named", on=[{"event": "project.assets.added", "scope": {"projects": "shop"}}])
-    await save(caller, "other", on=[{"event": "project.assets.added", "scope": {"projects": ["empty"]}}])
+    await save(caller, "named", on=[{"types": ["project.assets.added"], "scope": {"projects": "shop"}}])
+    await save(caller, "other", on=[{"types": ["project.assets.added"], "scope": {"projects": ["empty"]}}])
     target = await api.add_target(caller, "shop.test")
     await pool.execute("UPDATE targets SET tags = '{lab}'")
     found = await insert_assets(pool, target, "www.shop.test", "a.shop.test")
@@ -277,8 +277,14 @@ async def test_finding_triggers_only_definitions_whose_filters_match(
 ) -> None:
     event = "vulnerability.detected"
     created = await create_project(caller)
-    await save(caller, "inside", on=[{"event": event, "scope": {"projects": ["shop"]}, "severity": ["high"]}])
-    await save(caller, "light", on=[{"event": event, "scope": {"projects": ["shop"]}, "severity": ["low"]}])
+    await save(
+        caller, "inside", on=[{"types": [event], "scope": {"projects": ["shop"]}, "min_severity": "high"}]
+    )
+    await save(
+        caller,
+        "gravest",
+        on=[{"types": [event], "scope": {"projects": ["shop"]}, "min_severity": "critical"}],
+    )
     target = await api.add_target(caller, "shop.test")
     assets = await insert_assets(pool, target, "www.shop.test", "elsewhere.test")
     findings = [await insert_finding(pool, caller, asset) for asset in assets]

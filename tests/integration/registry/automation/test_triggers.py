@@ -146,8 +146,8 @@ async def test_event_beyond_the_hop_limit_emits_trigger_stopped(
 async def test_self_triggering_definition_stops_at_the_hop_limit(
     api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
-    await save(caller, "again", on=[{"event": "workflow.run.completed", "definitions": "again"}])
-    await save(caller, "other", on=[{"event": "workflow.run.completed", "definitions": ["unknown"]}])
+    await save(caller, "again", on=[{"types": ["workflow.run.completed"], "definitions": "again"}])
+    await save(caller, "other", on=[{"types": ["workflow.run.completed"], "definitions": ["unknown"]}])
     body = {"definition": "again", "scope": {"targets": [await api.add_target(caller)]}}
     await caller.http.post("/v1/runs", json=body)
 
@@ -167,14 +167,14 @@ async def test_finding_triggers_only_definitions_with_matching_filters(
     event = "vulnerability.detected"
     matching = {
         "plain": event,
-        "grave": {"event": event, "severity": ["high", "critical"]},
-        "tool": {"event": event, "tools": ["webcheck", "nuclei"]},
-        "tag": {"event": event, "scope": {"tags": ["shop"]}, "severity": "high"},
+        "grave": {"types": [event], "min_severity": "high"},
+        "tool": {"types": [event], "tools": ["webcheck", "nuclei"]},
+        "tag": {"types": [event], "scope": {"tags": ["shop"]}, "min_severity": "high"},
     }
     others = {
-        "light": {"event": event, "severity": "low"},
-        "scanner": {"event": event, "tools": ["nuclei"]},
-        "untagged": {"event": event, "scope": {"tags": ["lab"]}},
+        "gravest": {"types": [event], "min_severity": "critical"},
+        "scanner": {"types": [event], "tools": ["nuclei"]},
+        "untagged": {"types": [event], "scope": {"tags": ["lab"]}},
         "asset": "asset.discovered",
     }
     await caller.http.post("/v1/targets/import", json={"format": "csv", "text": "other.test,lab"})
@@ -204,7 +204,7 @@ async def test_merge_queues_triggers_with_its_run_and_tool(
     run = await dispatched_run(pool, workspace_id, RunShape("dnsprobe"))
     on = {"ours": ["dnsprobe"], "theirs": ["subfinder"]}
     for name, tools in on.items():
-        entry = {"event": "asset.discovered", "tools": tools}
+        entry = {"types": ["asset.discovered"], "tools": tools}
         definition = parse_definition({"name": name, "on": [entry], "jobs": STEP})
         async with pool.acquire() as conn, conn.transaction():
             await save_definition(conn, workspace_id, definition, AuditContext())
@@ -299,5 +299,5 @@ async def test_saving_adds_a_version_only_if_the_definition_is_valid(
     builtin = {"definition": {"name": "domain_discovery", "jobs": STEP}}
 
     assert (listed["version"], listed["body"]["on"]) == (2, ["target.created"])
-    assert rejected["fields"].keys() == {"on.0.event", "jobs.a.run"}  # type: ignore[attr-defined]
+    assert rejected["fields"].keys() == {"on.0.types", "jobs.a.run"}  # type: ignore[attr-defined]
     assert_problem(await caller.http.put("/v1/definitions", json=builtin), 409, "definition.builtin")

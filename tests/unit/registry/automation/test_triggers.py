@@ -25,10 +25,13 @@ def test_trigger_events_are_catalog_events_about_targets() -> None:
         ("target.created", ["target.created"]),
         (["request", "target.created", "target.created"], ["target.created"]),
         ("request", None),
-        ({"event": "vulnerability.detected", "severity": "high"},
-         [{"event": "vulnerability.detected", "severity": ["high"]}]),
-        ([{"event": "workflow.run.completed", "definitions": ["a", "b"], "scope": {"tags": "shop"}}],
-         [{"event": "workflow.run.completed", "definitions": ["a", "b"], "scope": {"tags": ["shop"]}}]),
+        ("workflow.run.*", [{"types": ["workflow.run.completed", "workflow.run.failed"]}]),
+        ({"types": "workflow.*", "min_severity": "low"},
+         [{"types": ["workflow.run.failed"], "min_severity": "low"}]),
+        ({"types": ["vulnerability.detected"], "min_severity": "high"},
+         [{"types": ["vulnerability.detected"], "min_severity": "high"}]),
+        ([{"types": ["workflow.run.completed"], "definitions": ["a", "b"], "scope": {"tags": "shop"}}],
+         [{"types": ["workflow.run.completed"], "definitions": ["a", "b"], "scope": {"tags": ["shop"]}}]),
     ],
 )  # fmt: skip
 def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: object) -> None:
@@ -39,19 +42,22 @@ def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: objec
 @pytest.mark.parametrize(
     ("entry", "fields"),
     [
-        ("job.completed", {"on.0.event"}),
-        (["target.created", {"event": "nothing"}], {"on.1.event"}),
+        ("job.completed", {"on.0.types"}),
+        (["target.created", {"types": ["nothing"]}], {"on.1.types"}),
         ([7], {"on.0"}),
-        ({"event": "target.created", "severity": "high"}, {"on.0.severity"}),
+        ("vulnerability", {"on.0.types"}),
+        ({"min_severity": "high"}, {"on.0.types"}),
+        ({"types": ["asset.*", "target.created"], "tools": "x"}, {"on.0.tools"}),
+        ({"types": ["target.created"], "min_severity": "high"}, {"on.0.types"}),
         (
-            {"event": "vulnerability.detected", "severity": "grave", "tools": []},
-            {"on.0.severity", "on.0.tools"},
+            {"types": ["vulnerability.detected"], "min_severity": "grave", "tools": []},
+            {"on.0.min_severity", "on.0.tools"},
         ),
         (
-            {"event": "asset.discovered", "tools": [1], "scope": {"tags": ""}},
+            {"types": ["asset.discovered"], "tools": [1], "scope": {"tags": ""}},
             {"on.0.tools.0", "on.0.scope.tags.0"},
         ),
-        ({"event": "request", "tools": ["x"]}, {"on.0.tools"}),
+        ({"types": ["request"], "tools": ["x"]}, {"on.0.tools"}),
         (["target.created"] * 21, {"on"}),
     ],
 )
