@@ -46,11 +46,11 @@ admin workspace update default --allow 192.168.1.0/24
 alert integration create webhook siem --set url=https://siem.example.test/hook
 alert notification list --unread
 alert event list --type job.failed
-alert event tail --severity high
+alert event tail --min-severity high
 alert integration test siem
 alert integration replay siem --since 2026-12-01T00:00Z --state failed
 alert notification mute --target lab.test --minutes 30
-alert notification rule set urgent --severity high
+alert notification rule set urgent --min-severity high
 host list --target lab.test
 host show dev.lab.test
 host rescan dev.lab.test

@@ -62,6 +62,9 @@ _RESPONSE_CHECKS: Final = [
     checks.content_type_conformance,
     checks.response_schema_conformance,
 ]
+MAX_URL_LENGTH: Final = 65_536
+"""The HTTP client refuses to send a longer URL."""
+
 _NO_BODY: Final = object()
 
 
@@ -160,7 +163,8 @@ class RequestGenerator:
         requests = [working, *(_apply(case, working) for case in cases if self._is_selected(case, method))]
         parameters = self._paths[path][method.lower()].get("parameters", ())
         requests += _add_hostile_values(working, [entry for entry in parameters if self._is_target(entry)])
-        yield from {(request.url, request.content): request for request in requests}.values()
+        sendable = (request for request in requests if len(request.url) <= MAX_URL_LENGTH)
+        yield from {(request.url, request.content): request for request in sendable}.values()
 
     def _is_selected(self, case: Any, method: str) -> bool:
         """Limit the repeats of a case, as most operations share parameters such as `limit` and `reason`."""

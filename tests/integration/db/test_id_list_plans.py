@@ -76,7 +76,8 @@ WITH run AS (
   FROM slot s JOIN doc d ON d.title = s.subject
 )
 INSERT INTO workflow_definitions (workspace_id, name, body)
-VALUES ($1, 'scan', '{"on": [{"event": "added", "projects": ["all"]}]}')
+SELECT $1, 'scan', format('{"on": [{"types": ["added"], "scope": {"projects": ["%s"]}}]}', id)::jsonb
+FROM project WHERE name = 'all'
 """
 
 

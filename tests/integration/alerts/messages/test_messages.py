@@ -37,7 +37,7 @@ NAMES = re.compile(r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|l
 @pytest_asyncio.fixture
 async def ids(api: ApiHarness, caller: Caller) -> dict[str, str]:
     seeded = await seed_workspace(api, caller)
-    return seeded | {"vulnerability_id": seeded["finding_id"]}
+    return seeded | {"vulnerability_id": seeded["finding_id"], "asset_id": seeded["host_id"]}
 
 
 def build_event(workspace_id: UUID, event_type: str, ids: Mapping[str, str]) -> EventSummary:
