@@ -257,6 +257,7 @@ async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> 
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
     events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
     items = [_RoutedEvent(event, EventFacts.of(event.envelope)) for event in events]
+    items = [item for item in items if item.facts.severity is not Severity.NONE]
     for key, audience in audiences.items():
         await locate_events(conn, key, audience.filters, [item.facts for item in items])
     for chunk in _split_audiences(audiences, max(1, MAX_ROWS_PER_BATCH // max(1, len(items)))):

@@ -128,7 +128,7 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
 
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
-            field.
+            field. If only the scope is invalid, the errors of `resolve_scope`.
         Conflict: `schedule.duplicate`, `schedule.too_many`.
         Forbidden: `run.intrusive`.
     """
@@ -155,7 +155,7 @@ async def update_schedule(
         NotFound: `schedule.not_found`.
         Stale: `etag.stale` if the schedule has changed since the caller read it.
         Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
-            field.
+            field. If only the scope is invalid, the errors of `resolve_scope`.
         Conflict: `schedule.duplicate`.
         Forbidden: `run.intrusive`.
     """
@@ -279,6 +279,8 @@ async def _validate(
         try:
             scope = await scopes.resolve_scope(conn, request.workspace_id, scope, discovered=True)
         except (Invalid, NotFound) as error:
+            if not errors:
+                raise
             errors.update(error.fields)
     run["scope"] = scope.as_json()
     if errors:

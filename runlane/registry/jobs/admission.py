@@ -194,7 +194,7 @@ _SUBJECTS: Final = {
     # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
     # A tool that can resolve one name gets a job for each single host of a domain.
     FanOut.TARGETS: """
-(SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
+(SELECT r.target_id AS subject_id, r.target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, network_id,
         jsonb_build_object('host', t.value, 'kind', t.kind,
                            'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
  FROM run_targets r
@@ -205,7 +205,7 @@ _SUBJECTS: Final = {
  WHERE r.run_id = $run_id AND r.target_id > $after AND NOT r.is_partial
  ORDER BY r.target_id LIMIT $chunk_size)
 UNION ALL
-(SELECT x.id, t.id, NULL, NULL, t.network_id,
+(SELECT x.id, t.id, NULL::uuid, NULL::uuid, t.network_id,
         jsonb_build_object('host', x.host, 'kind', t.kind, 'address', NULL, 'is_exact', true)
  FROM run_hosts x
  CROSS JOIN LATERAL (

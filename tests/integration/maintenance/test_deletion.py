@@ -113,7 +113,8 @@ async def test_workspace_keeps_only_its_events_and_others_are_untouched(
                 assert (await owner.http.request(method, path, json=body)).is_success, path
             await sweeps.buckets.results.put(object_key(owner.workspace_id, uuid4()), b"x")
         await sweeps.relay()
-        await catch_up(api)
+        for _ in range(2):  # Notifications are events too.
+            await catch_up(api)
         assert len(await tables_with_rows(api.pool, doomed)) > 55
         before = await dump_database(api.pool, other.workspace_id)
 

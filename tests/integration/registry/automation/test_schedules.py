@@ -262,4 +262,4 @@ async def test_schedules_are_unique_by_name_and_private_to_their_workspace(
     assert listed == []
     for response in (shown, history, paused):
         assert_problem(response, 404, "schedule.not_found")
-    assert_problem(cross_tenant, 422, "schedule.invalid")
+    assert_problem(cross_tenant, 404, "target.not_found")

@@ -105,7 +105,7 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     query_plan = await plan(pool, *statement)
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", query_plan), query_plan
-    assert not re.search(r"Sort|Hash|Seq Scan", query_plan), query_plan
+    assert not re.search(r"Sort(?! Key)|Hash|Seq Scan", query_plan), query_plan
 
 
 async def test_steps_of_one_run_are_admitted_serially(pool: Pool, workspace_id: UUID) -> None:

@@ -105,6 +105,7 @@ MODULES = [path for package in (probes, adapters) for path in Path(*package.__pa
 NOT_PARSERS = {
     *(
         "__init__",
+        "__main__",
         "adapter",
         "chromium",
         "egress",
