@@ -35,6 +35,26 @@ COMMENT ON COLUMN assets.missed IS 'Consecutive complete scans that covered but 
 CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
 CREATE INDEX assets_target ON assets (target_id);
 
+CREATE TABLE asset_origins (
+  workspace_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  kind text NOT NULL CHECK (
+    kind IN ('guess', 'zone_transfer', 'dns_record', 'certificate', 'redirect', 'link', 'tool', 'import', 'source')),
+  reference text NOT NULL,
+  first_via text NOT NULL,
+  last_via text NOT NULL,
+  records jsonb NOT NULL DEFAULT '{}',
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  withdrawn_at timestamptz,
+  PRIMARY KEY (workspace_id, asset_id, kind, reference),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON COLUMN asset_origins.reference IS 'The ID of the source or tool; empty for other kinds.';
+COMMENT ON COLUMN asset_origins.first_via IS 'The host, zone, tool, file or source that first named the asset.';
+COMMENT ON COLUMN asset_origins.records IS 'The DNS records that a source lists.';
+CREATE INDEX asset_origins_by_source ON asset_origins (workspace_id, reference) WHERE kind = 'source';
+
 CREATE TABLE project_assets (
   workspace_id uuid NOT NULL,
   project_id uuid NOT NULL,

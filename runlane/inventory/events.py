@@ -100,7 +100,7 @@ class TechnologyChange:
 
 
 def asset_discovered(
-    workspace_id: UUID, run_id: UUID, asset_id: UUID, target_id: UUID, value: str
+    workspace_id: UUID, run_id: UUID | None, asset_id: UUID, target_id: UUID, value: str
 ) -> Envelope:
     payload = AssetDiscovered(asset_id=asset_id, target_id=target_id, value=value, run_id=run_id)
     subject = names.asset_subject(asset_id)

@@ -102,7 +102,7 @@ class DiscoverySource:
     """The run and tool whose scan results caused a set of events."""
 
     workspace_id: UUID
-    run_id: UUID
+    run_id: UUID | None
     tool_id: str | None = None
 
 

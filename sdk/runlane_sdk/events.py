@@ -32,7 +32,7 @@ class AssetDiscovered(EventPayload):
     asset_id: UUID
     target_id: UUID
     value: str
-    run_id: UUID
+    run_id: UUID | None = None
 
 
 class AssetPortClosed(EventPayload):

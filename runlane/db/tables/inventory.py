@@ -47,6 +47,24 @@ assets = table(
     index("assets_by_value", "workspace_id, value, id"),
 )
 
+# One way in which an asset was found.
+asset_origins = table(
+    "asset_origins",
+    required("workspace_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    required("kind", sa.Text),
+    required("reference", sa.Text),  # The ID of the source or tool; empty for other kinds.
+    required("first_via", sa.Text),  # The host, zone, tool, file or source that first named the asset.
+    required("last_via", sa.Text),
+    required("records", JSONB, default="'{}'"),  # The DNS records that a source lists.
+    required("first_seen", Timestamp),
+    required("last_seen", Timestamp),
+    nullable("withdrawn_at", Timestamp),
+    sa.PrimaryKeyConstraint("workspace_id", "asset_id", "kind", "reference"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("asset_origins_by_source", "workspace_id, reference", where="kind = 'source'"),
+)
+
 # A port found open on one address of an asset.
 ports = table(
     "ports",

@@ -142,7 +142,8 @@ class AssetDiscovered(Payload):
     asset_id: UUID
     target_id: UUID
     value: Text
-    run_id: UUID
+    run_id: UUID | None = None
+    """Unset if a source listed the host."""
 
 
 class AssetServiceDiscovered(Payload):
