@@ -49,10 +49,9 @@ async def lock_for_addition(conn: Connection, workspace_id: UUID) -> None:
     await locks.lock_shared(conn, f"targets/{workspace_id}")
 
 
-async def lock_for_removal(conn: Connection, workspace_id: UUID, target_id: UUID) -> None:
-    """Wait for new targets and for merges into the target's inventory. Call this before locking any row."""
+async def lock_for_removal(conn: Connection, workspace_id: UUID) -> None:
+    """Wait for new targets, and keep others from being added. Call this before taking any other lock."""
     await locks.lock(conn, f"targets/{workspace_id}")
-    await locks.lock_inventory(conn, [target_id])
 
 
 async def hand_over_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:

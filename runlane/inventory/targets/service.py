@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.offload import run_in_thread
-from runlane.db import containment, query
+from runlane.db import containment, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.crud import require_found
@@ -343,7 +343,8 @@ async def delete_target(
         Conflict: `target.busy`, an unfinished run includes the target. `target.in_use`, a policy names it and
             another target would go on scanning its hosts.
     """
-    await overlaps.lock_for_removal(conn, workspace_id, target_id)
+    await overlaps.lock_for_removal(conn, workspace_id)
+    await locks.lock_inventory(conn, [target_id])
     await lock_idle_target(conn, workspace_id, target_id)
     target = await get_target(conn, workspace_id, target_id)
     if await conn.fetchval(_OVERLAPS_ANOTHER, target_id):

@@ -11,7 +11,7 @@ from sqlalchemy import update
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict
-from runlane.db import commands, query
+from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found
 from runlane.db.tables import jobs, targets
@@ -58,9 +58,11 @@ async def move_target(
             a run that scans the target is starting or ending.
     """
     space = await get_address_space(conn, workspace_id, network)
-    await overlaps.lock_for_removal(conn, workspace_id, target_id)
+    await overlaps.lock_for_removal(conn, workspace_id)
     # Runs are always locked before targets and jobs. This also waits for job admission, which holds the run.
     runs = await query.fetch_values(conn, f"{OPEN_RUNS} FOR NO KEY UPDATE OF h", workspace_id, target_id)
+    # Not before the runs: a cancel that holds one may wait for a merge, which waits for the inventory.
+    await locks.lock_inventory(conn, [target_id])
     statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update(nowait=True)
     rows = await _lock_nowait(conn, target_id, *query.to_sql(statement))
     if not rows:

@@ -9,6 +9,7 @@ import pytest
 
 from runlane.core import names
 from runlane.core.errors import NotFound
+from runlane.db import locks
 from runlane.db.connection import Pool
 from runlane.registry.jobs.admission import admit_chunk
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
@@ -275,6 +276,25 @@ async def test_move_does_not_deadlock_with_a_result_merge(caller: Caller, pool: 
     assert (await move_target(caller, moved, "there")).status_code == 200
 
 
+async def test_move_does_not_deadlock_with_a_cancel_that_waits_for_a_merge(
+    caller: Caller, pool: Pool
+) -> None:
+    await create_network(caller, "here")
+    await create_network(caller, "there")
+    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    run = await start_run(caller, moved)
+
+    async with pool.acquire() as merger, merger.transaction():
+        await merger.execute("SELECT FROM jobs FOR UPDATE")
+        cancelling = asyncio.create_task(caller.http.post(f"/v1/runs/{run}/cancel"))
+        await until(lambda: _waits(pool))
+        moving = asyncio.create_task(move_target(caller, moved, "there"))
+        await until(lambda: _waits(pool, sessions=2))
+        await locks.lock_inventory(merger, [UUID(moved)])
+
+    assert [response.is_success for response in await asyncio.gather(cancelling, moving)] == [True, True]
+
+
 async def _waits_or_ended(pool: Pool, task: "asyncio.Task[httpx2.Response]") -> bool:
     return task.done() or await _waits(pool)
 
@@ -311,8 +331,10 @@ async def test_job_admitted_during_a_move_ends_up_in_the_new_network(caller: Cal
     assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(there), False, "pending")]
 
 
-async def _waits(pool: Pool) -> bool:
-    return bool(await pool.fetchval("SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"))
+async def _waits(pool: Pool, sessions: int = 1) -> bool:
+    waiting = """SELECT count(*) >= $1 FROM pg_locks JOIN pg_stat_activity USING (pid)
+                 WHERE NOT granted AND datname = current_database()"""
+    return bool(await pool.fetchval(waiting, sessions))
 
 
 async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
