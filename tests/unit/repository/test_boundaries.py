@@ -4,20 +4,22 @@ import ast
 import re
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from itertools import chain
+from itertools import chain, pairwise
 from pkgutil import iter_modules
 
 import pytest
-from sqlalchemy import Table
+from sqlalchemy import Alias, Table
 
 from runlane.db import tables
 from tests.support.paths import ROOT
 
 TOP_LEVEL = ("api", "lanes", "workflows", "activities")
 SQL_WRITE = re.compile(
-    r"\b(?:(?:INSERT|MERGE) INTO|UPDATE|DELETE FROM|TRUNCATE(?: TABLE)?)\s+(?:ONLY |public\.)?(\w+)", re.I
+    r"\b(?:(?:INSERT|MERGE)\s+INTO|UPDATE|DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|COPY)\s+"
+    r'(?:ONLY\s+|public\.)?("?\w+"?(?:,\s*\w+)*)',
+    re.I,
 )
-WRITERS = {"insert", "update", "delete", "copy_to_table", "copy_records_to_table"}
+WRITER = re.compile(r"(?!with_for_)(?:\w+_)?(?:insert|update|delete)|copy_(?:records_)?to_table")
 TABLES = tables.metadata.tables
 
 
@@ -36,6 +38,8 @@ def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
             match node:
                 case ast.Name(id=name) if isinstance(table := names.get(name), Table):
                     yield table.name
+                case ast.Name(id=name) if isinstance(alias := names.get(name), Alias):
+                    yield alias.element.description
                 case ast.Attribute(value=ast.Name(id=module), attr=name):
                     if isinstance(table := getattr(names.get(module), name, None), Table):
                         yield table.name
@@ -51,15 +55,25 @@ def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
         for node in nodes:
             match node:
                 case ast.Constant(value=str(text)) if id(node) not in docstrings:
-                    texts += [text] if re.search("[A-Z]{3}|[$:]\\w", text) else []
+                    texts += [text] if re.search(r"[A-Z]{3}|[$:]\w|\b(set|into|from)\s", text) else []
                 case ast.Name(id=name, ctx=ast.Store()) if isinstance(value := names.get(name), str):
                     texts.append(value)
-                case ast.Call(func=ast.Name(id=name), args=[target, *_]) if name in WRITERS:
-                    # A table in a variable may be any that the function mentions.
-                    written |= set(find_tables(target)) or set(find_tables(statement))
-                case ast.Call(func=ast.Attribute(value=target, attr=name), args=args) if name in WRITERS:
-                    written |= set(find_tables(args[0] if args else target))
-    return written | {name for text in texts for name in SQL_WRITE.findall(text) if name in TABLES}
+                case ast.JoinedStr(values=values):
+                    for text_part, variable in pairwise(values):
+                        if "_" in SQL_WRITE.findall(f"{getattr(text_part, 'value', '')}_"):
+                            written |= set(find_tables(variable)) or set(find_tables(statement))
+                case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)) if WRITER.fullmatch(name):
+                    keywords = [each.value for each in node.keywords if each.arg in ("table", "table_name")]
+                    target = (*keywords, *node.args, node.func)[0]
+                    written |= set(find_tables(target))
+                    # A table in a variable may be any that the function mentions. Dictionaries also `update`.
+                    owner = ast.unparse(node.func).removesuffix(name)
+                    if not set(find_tables(target)) and (owner in ("", "sa.") or target is node.func):
+                        written |= set(find_tables(statement))
+    listed = (
+        name for text in texts for match in SQL_WRITE.findall(text) for name in re.findall(r"\w+", match)
+    )
+    return (written | set(listed)) & TABLES.keys()
 
 
 @pytest.mark.parametrize(
@@ -74,10 +88,27 @@ def find_written_tables(source: str, names: Mapping[str, object]) -> set[str]:
         "def f(session): session.update(jobs, status='failed')",
         "def f():\n for table in [jobs]: delete(table)",
         "def f(conn): conn.copy_records_to_table('jobs')",
+        "def f(conn): conn.copy_records_to_table(table_name='jobs')",
+        "def f(conn): conn.execute('update jobs set status = null')",
+        "def f(conn): conn.execute('INSERT\\n  INTO \"jobs\" DEFAULT VALUES')",
+        "def f(conn): conn.execute('TRUNCATE scratch, jobs')",
+        "def f(conn): conn.execute('COPY jobs FROM STDIN')",
+        "def f(conn): conn.execute(f'DELETE FROM {jobs.name}')",
+        "def f(conn):\n for name in ['jobs']: conn.execute(f'DELETE FROM {name}')",
+        "def f(): return pg_insert(jobs)",
+        "def f(): return update(table=jobs)",
+        "def f(): return update(OTHER)",
+        "def f():\n table = jobs\n return table.update()",
+        "def f():\n table = jobs\n return sa.delete(table)",
     ],
 )
 def test_each_way_to_write_is_found(source: str) -> None:
-    names = {"jobs": tables.jobs, "tables": tables, "ASSEMBLED": "INSERT INTO jobs"}
+    names = {
+        "jobs": tables.jobs,
+        "OTHER": tables.jobs.alias(),
+        "tables": tables,
+        "ASSEMBLED": "INSERT INTO jobs",
+    }
     assert find_written_tables(source, names) == {"jobs"}
 
 
