@@ -16,7 +16,7 @@ CATALOG: Final = Path(__file__).with_name("catalog")
 
 @cache
 def builtin_checks() -> Mapping[str, Check]:
-    """Return the checks by ID. A test validates their files, which spares the probes importing pydantic."""
+    """Return the checks by ID. A test validates their files, so workers do not."""
     documents = (yaml.load(path.read_bytes(), yaml.CSafeLoader) for path in sorted(CATALOG.glob("*/*.yaml")))
     return {document["id"]: Check.from_document(document) for document in documents}
 
