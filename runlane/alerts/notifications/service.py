@@ -154,8 +154,9 @@ INSERT INTO notifications (workspace_id, recipient, type, severity, subject, run
                            digest_key, is_digest, events, event_ids, occurred_at, title, entries)
 SELECT u.workspace_id, u.recipient, u.type, u.severity, u.subject, u.run_id, u.target_id, u.data::jsonb,
        u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title, u.entries::jsonb
-FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::uuid[], $7::uuid[], $8::text[],
-            $9::text[], $10::boolean[], $11::int[], $12::text[], $13::timestamptz[], $14::text[], $15::text[])
+FROM unnest($workspace_id::uuid[], $recipient::text[], $type::text[], $severity::text[], $subject::text[],
+            $run_id::uuid[], $target_id::uuid[], $data::text[], $digest_key::text[], $is_digest::boolean[],
+            $events::int[], $event_ids::text[], $occurred_at::timestamptz[], $title::text[], $entries::text[])
   WITH ORDINALITY AS u (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
                         digest_key, is_digest, events, event_ids, occurred_at, title, entries, ordinal)
 ORDER BY u.ordinal
@@ -335,22 +336,25 @@ async def _load_texts(conn: Connection, drafts: Sequence[_Draft]) -> tuple[list[
 
 async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
     first_events = [draft.items[0].event.envelope for draft in drafts]
-    rows = await conn.fetch(
+    titles, entries = await _load_texts(conn, drafts)
+    rows = await query.fetch_records(
+        conn,
         _INSERT,
-        [draft.group.workspace_id for draft in drafts],
-        [draft.group.recipient for draft in drafts],
-        [event.type for event in first_events],
-        [draft.most_severe.facts.severity for draft in drafts],
-        [event.subject for event in first_events],
-        [_read_id(event, "run_id") for event in first_events],
-        [_read_id(event, "target_id") for event in first_events],
-        [encode_json(event.data) for event in first_events],
-        [draft.group.digest_key for draft in drafts],
-        [draft.is_digest for draft in drafts],
-        [len(draft.items) for draft in drafts],
-        [draft.event_ids for draft in drafts],
-        [draft.items[-1].event.time for draft in drafts],
-        *await _load_texts(conn, drafts),
+        workspace_id=[draft.group.workspace_id for draft in drafts],
+        recipient=[draft.group.recipient for draft in drafts],
+        type=[event.type for event in first_events],
+        severity=[draft.most_severe.facts.severity for draft in drafts],
+        subject=[event.subject for event in first_events],
+        run_id=[_read_id(event, "run_id") for event in first_events],
+        target_id=[_read_id(event, "target_id") for event in first_events],
+        data=[encode_json(event.data) for event in first_events],
+        digest_key=[draft.group.digest_key for draft in drafts],
+        is_digest=[draft.is_digest for draft in drafts],
+        events=[len(draft.items) for draft in drafts],
+        event_ids=[draft.event_ids for draft in drafts],
+        occurred_at=[draft.items[-1].event.time for draft in drafts],
+        title=titles,
+        entries=entries,
     )
     created = [
         envelope(

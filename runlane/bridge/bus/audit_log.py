@@ -14,6 +14,7 @@ from runlane.bridge.events import EVENT_POLICY, BusEvent, Severity
 from runlane.core.errors import Defect
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.event_data import RedactionStage, scrub_data
+from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 
 MAX_ARCHIVE_EVENTS: Final = 10_000
@@ -94,8 +95,9 @@ INSERT INTO audit_events
    actor_issuers)
 SELECT e.workspace_id, e.event_id, e.bus_seq, e.type, e.subject, e.actor_id, e.actor_type, e.outcome,
        e.severity, e.data::jsonb, e.occurred_at, e.actor_issuers
-FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::text[], $7::text[], $8::text[],
-            $9::text[], $10::text[], $11::timestamptz[], $12::text[])
+FROM unnest($workspace_id::uuid[], $event_id::uuid[], $bus_seq::bigint[], $type::text[], $subject::text[],
+            $actor_id::text[], $actor_type::text[], $outcome::text[], $severity::text[], $data::text[],
+            $occurred_at::timestamptz[], $actor_issuers::text[])
   AS e (workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity, data,
         occurred_at, actor_issuers)
 ORDER BY e.bus_seq
@@ -113,20 +115,21 @@ async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
     data = await run_in_thread(
         "audit", lambda: [encode_json(scrub_data(e.data, RedactionStage.AUDIT)) for e in envelopes]
     )
-    await conn.execute(
+    await query.execute(
+        conn,
         _APPEND,
-        [e.workspace_id for e in envelopes],
-        [e.id for e in envelopes],
-        [event.sequence for event in events],
-        [e.type for e in envelopes],
-        [e.subject for e in envelopes],
-        [e.attributes.get("actorid") for e in envelopes],
-        [e.attributes.get("actortype") for e in envelopes],
-        [e.attributes.get("outcome") for e in envelopes],
-        [_severity(event).value for event in events],
-        data,
-        [event.time for event in events],
-        [e.attributes.get("actorissuers") for e in envelopes],
+        workspace_id=[e.workspace_id for e in envelopes],
+        event_id=[e.id for e in envelopes],
+        bus_seq=[event.sequence for event in events],
+        type=[e.type for e in envelopes],
+        subject=[e.subject for e in envelopes],
+        actor_id=[e.attributes.get("actorid") for e in envelopes],
+        actor_type=[e.attributes.get("actortype") for e in envelopes],
+        outcome=[e.attributes.get("outcome") for e in envelopes],
+        severity=[_severity(event).value for event in events],
+        data=data,
+        occurred_at=[event.time for event in events],
+        actor_issuers=[e.attributes.get("actorissuers") for e in envelopes],
     )
 
 

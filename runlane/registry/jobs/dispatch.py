@@ -14,7 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import commands, locks
+from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
@@ -55,17 +55,19 @@ SUSPECT: Final = "losses >= 2"
 time, so that the job that crashes workers is identified and the others finish.
 """
 
-_ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}
-    AND dispatch_id IS NULL AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
-    AND (target_id = ANY($5::uuid[]) OR run_id = ANY($5) OR cardinality($5) > 0 AND EXISTS (
-           SELECT FROM rates r WHERE r.id = ANY($5) AND {rate_limits.covers_sql("jobs")})) IS NOT TRUE"""
+_ELIGIBLE: Final = f"""run_id = $run_id AND step_id = $step_id AND {LIVE_JOB} AND status = {PENDING}
+    AND dispatch_id IS NULL AND ($has_no_worker OR {ZONE_SQL} = ANY($served_zones::uuid[]))
+    AND (target_id = ANY($exhausted::uuid[]) OR run_id = ANY($exhausted)
+         OR cardinality($exhausted) > 0 AND EXISTS (
+           SELECT FROM rates r WHERE r.id = ANY($exhausted) AND {rate_limits.covers_sql("jobs")}))
+        IS NOT TRUE"""
 
 _COUNT_DUE = f"""
 SELECT count(*) FROM (
   SELECT 1 FROM jobs
   WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
   ORDER BY priority, created_at, id
-  LIMIT $6
+  LIMIT $limit
 ) due
 """
 
@@ -75,7 +77,7 @@ def _select_due_sql(keys: str) -> str:
 SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, run_id, target_id, {keys} AS keys FROM jobs
 WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
-LIMIT $6
+LIMIT $limit
 FOR UPDATE SKIP LOCKED
 """
 
@@ -83,7 +85,7 @@ FOR UPDATE SKIP LOCKED
 _SELECT_DUE = _select_due_sql("NULL")
 _SELECT_DUE_WITH_KEYS = _select_due_sql(rate_limits.keys_sql("jobs"))
 
-# Which of the exhausted rate limits ($6) block the step's first jobs.
+# Which of the rate limits in `$candidates` block the step's first jobs.
 _BLOCKING_RATES = f"""
 SELECT DISTINCT k.key FROM (
   SELECT {rate_limits.keys_sql("jobs")} AS keys FROM jobs
@@ -92,7 +94,7 @@ SELECT DISTINCT k.key FROM (
   LIMIT {HEAD_JOBS}
 ) head
 CROSS JOIN unnest(head.keys) AS k (key)
-WHERE k.key = ANY($6::uuid[])
+WHERE k.key = ANY($candidates::uuid[])
 """
 
 _IS_SUSPECT_DISPATCHED = f"""
@@ -329,9 +331,9 @@ class BatchSelector:
     async def _register_rate_waiter(self) -> None:
         """Add the step to the waiting list of each rate limit that blocks its next jobs."""
         workspace_id, step = self._call.workspace_id, (self._call.run_id, self._step_id)
-        args = (*self._filter_args[:-1], (), self._exhausted)  # Without the rate limit filter.
-        rows = await self._conn.fetch(_BLOCKING_RATES, *args) if self._exhausted else []
-        await wait_for_rates(self._conn, workspace_id, step, [row["key"] for row in rows])
+        args = self._filter | {"exhausted": (), "candidates": self._exhausted}
+        keys = await query.fetch_values(self._conn, _BLOCKING_RATES, **args) if self._exhausted else []
+        await wait_for_rates(self._conn, workspace_id, step, keys)
 
     async def _select_jobs(self, capacity: int, rates: RateCapacity | None) -> list[list[Record]]:
         step, slots = self._step, self.worker_slots
@@ -339,12 +341,13 @@ class BatchSelector:
         spread = BATCHES_PER_SLOT * max(1, slots) * max_size if min_size < max_size else 0
         count_limit = max(min(spread, MAX_DUE_COUNT), capacity * max_size) + 1
         async with _without_sorting(self._conn):
-            self._due = due = await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit)
+            self._due = due = await self._count_due(count_limit)
             size = max_size if due == count_limit else batch_size(due, slots, max_size, min_size)
             if rates is not None and _runs_sequentially(step["tool_id"]):
                 size = 1
             statement = _SELECT_DUE if rates is None else _SELECT_DUE_WITH_KEYS
-            rows = await self._conn.fetch(statement, *self._filter_args, capacity * size) if due else []
+            args = self._filter | {"limit": capacity * size}
+            rows = await query.fetch_records(self._conn, statement, **args) if due else []
         fitting = rows if rates is None else rates.select_fitting(rows)
         if (
             len(fitting) < len(rows) == due
@@ -376,7 +379,7 @@ class BatchSelector:
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
             return []
-        return [[row] for row in await self._conn.fetch(_SELECT_SUSPECT, *self._filter_args)]
+        return [[row] for row in await query.fetch_records(self._conn, _SELECT_SUSPECT, **self._filter)]
 
     def _route(self, batches: Sequence[Sequence[Record]], shared_capacity: int | None) -> list[RoutedBatch]:
         routed: list[RoutedBatch] = []
@@ -390,7 +393,7 @@ class BatchSelector:
         return routed
 
     async def _get_next_due_s(self) -> float | None:
-        ((plain, suspect),) = await self._conn.fetch(_NEXT_DUE, *self._filter_args)
+        ((plain, suspect),) = await query.fetch_records(self._conn, _NEXT_DUE, **self._filter)
         if self._recheck_s is not None and (plain is None or plain <= 0):
             plain = self._recheck_s
         if suspect is not None and await self._is_suspect_dispatched():
@@ -403,22 +406,25 @@ class BatchSelector:
 
     async def _has_due(self) -> bool:
         async with _without_sorting(self._conn):
-            return bool(await self._conn.fetchval(_COUNT_DUE, *self._filter_args, 1))
+            return bool(await self._count_due(1))
+
+    async def _count_due(self, limit: int) -> int:
+        return int(await query.fetch_value(self._conn, _COUNT_DUE, **self._filter, limit=limit))
 
     def _wait(self, recheck_s: float, reason: str) -> None:
         self._recheck_s = recheck_s
         self.wait_reasons.append(reason)
 
     @property
-    def _filter_args(self) -> tuple[object, ...]:
-        """Return the parameters of `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
-
-        - `$1`, `$2`: the run id and step id.
-        - `$3`: true if no worker is online, which turns off the filter on `$4`.
-        - `$4`: the ids of the networks that the online workers serve. Jobs in other networks are left out.
-        - `$5`: the keys of the rate limits that are used up. Their jobs are left out.
-        """
-        return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
+    def _filter(self) -> dict[str, object]:
+        """The parameters of `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers."""
+        return {
+            "run_id": self._call.run_id,
+            "step_id": self._step_id,
+            "has_no_worker": not self._routes.is_served,
+            "served_zones": self._zones,
+            "exhausted": self._exhausted,  # The keys of the rate limits that are used up.
+        }
 
     @property
     def _has_other_zones(self) -> bool:
@@ -493,8 +499,10 @@ FOR KEY SHARE OF h
 _INSERT = """
 INSERT INTO dispatches (id, workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
                         task_queue, priority, size)
-SELECT u.id, $1, $2, $3, $4, $5, $6, u.task_queue, u.priority, u.size
-FROM unnest($7::uuid[], $8::text[], $9::smallint[], $10::int[]) AS u (id, task_queue, priority, size)
+SELECT u.id, $workspace_id, $run_id, $step_id, $workflow_id, $workflow_run_id, $call_number,
+       u.task_queue, u.priority, u.size
+FROM unnest($ids::uuid[], $task_queues::text[], $priorities::smallint[], $sizes::int[])
+  AS u (id, task_queue, priority, size)
 """
 
 _ASSIGN_JOBS = """
@@ -588,18 +596,19 @@ async def _create_dispatches(
         )
         for i, group in zip(ids, groups, strict=True)
     ]
-    await conn.execute(
+    await query.execute(
+        conn,
         _INSERT,
-        call.workspace_id,
-        call.run_id,
-        step_id,
-        call.workflow_id,
-        call.workflow_run_id,
-        call.call_number,
-        ids,
-        [dispatch.task_queue for dispatch in dispatches],
-        [dispatch.priority for dispatch in dispatches],
-        [dispatch.size for dispatch in dispatches],
+        workspace_id=call.workspace_id,
+        run_id=call.run_id,
+        step_id=step_id,
+        workflow_id=call.workflow_id,
+        workflow_run_id=call.workflow_run_id,
+        call_number=call.call_number,
+        ids=ids,
+        task_queues=[dispatch.task_queue for dispatch in dispatches],
+        priorities=[dispatch.priority for dispatch in dispatches],
+        sizes=[dispatch.size for dispatch in dispatches],
     )
     pairs = [(row["id"], i) for i, group in zip(ids, groups, strict=True) for row in group.rows]
     await conn.execute(_ASSIGN_JOBS, [pair[0] for pair in pairs], [pair[1] for pair in pairs])
