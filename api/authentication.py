@@ -4,7 +4,7 @@ Authentication is done in middleware so that anonymous requests are rejected bef
 FastAPI dependency would run only after the body had been parsed.
 """
 
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Final, TypeAlias
 from urllib.parse import quote
 
@@ -19,6 +19,7 @@ from api.resources import Resources
 from runlane.bridge.bus.audit import AuditAction
 from runlane.core import names
 from runlane.core.errors import RateLimited, Unauthenticated
+from runlane.inventory.scopes import suggesting
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import TokenGeneration, Worker
@@ -63,7 +64,18 @@ class AuthenticationMiddleware:
             else:
                 resources.rate_limits.requests.consume(caller.id)
             scope.setdefault("state", {})["caller"] = caller
+            if isinstance(caller, Principal):
+                with suggesting_for(caller):
+                    await self._app(scope, receive, send)
+                return
         await self._app(scope, receive, send)
+
+
+def suggesting_for(principal: Principal) -> AbstractContextManager[None]:
+    """Keep the names that a caller may not list out of the errors about unknown names."""
+    return suggesting(
+        targets=principal.has(api_keys.Scope.TARGETS_READ), hosts=principal.has(api_keys.Scope.INVENTORY_READ)
+    )
 
 
 def _requires_authentication(path: str) -> bool:

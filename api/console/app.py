@@ -15,6 +15,7 @@ from starlette.routing import Route, Router
 from starlette.types import ASGIApp
 
 from api import cookies
+from api.authentication import suggesting_for
 from api.console import export, forms, pages, reauthentication, security
 from api.console.components import Link, View
 from api.console.forms import Done, Form
@@ -33,7 +34,7 @@ from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
 
 _REMEDIES: Final = {
-    "target.address_refused": Link("An operator can allow private ranges on the Scope page.", "/scope"),
+    "target.address_refused": Link("An operator can allow private ranges on the Policies page.", "/scope"),
     "second_factor.missing": Link("Add a second factor.", "/account/totp/add"),
 }
 """By error code, the page on which the cause can be removed."""
@@ -80,10 +81,11 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
             return await ask_to_sign_in(request)
         return redirect(_WITHOUT_SECOND_FACTOR[0])
     values = await read_values(request)
-    async with resources.transaction(session.workspace_id) as conn:
-        context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
-        result = await _handle(route, context)
-    response = await result() if callable(result) and not isinstance(result, Response) else result
+    with suggesting_for(session.principal):
+        async with resources.transaction(session.workspace_id) as conn:
+            context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
+            result = await _handle(route, context)
+        response = await result() if callable(result) and not isinstance(result, Response) else result
     if not isinstance(response, Response):
         raise TypeError(
             f"The handler of {route.path} returned {type(response).__name__} instead of a Response."

@@ -37,7 +37,7 @@ NAVIGATION: Final = {
     ),
     "Targets": ("/targets", "/projects"),
     "Runs": ("/runs", "/schedules", "/definitions"),
-    "Scope": ("/scope",),
+    "Policies": ("/scope",),
     "Notifications": ("/notifications",),
     "Settings": (
         "/integrations",

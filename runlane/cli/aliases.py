@@ -18,6 +18,7 @@ _SYNONYMS: Final = {
     "retry": ("rerun", "redrive"),
     "log": ("tail",),
     "port": ("service",),
+    "asset inventory": ("host",),
     "vuln vulnerability vulnerabilities": ("finding",),
     "task": ("work",),
     "user": ("member",),
@@ -27,10 +28,10 @@ _SYNONYMS: Final = {
 """Words that are not a command of a group stand for the first of these that is."""
 
 _COMMA_OPTIONS: Final = frozenset(
-    {"--allow", "--cidr", "--disallow", "--event", "--port", "--scope", "--severity", "--status", "--tag"}
-    | {"--target", "--type", "--verdict"}
+    {"--allow", "--cidr", "--disallow", "--host", "--port", "--project", "--scope", "--severity", "--status"}
+    | {"--tag", "--target", "--type", "--verdict"}
 )
-"""Repeatable options whose values never contain a comma."""
+"""Repeatable options that accept a comma list. A project with a comma in its name goes by its ID."""
 
 _MAX_SUGGESTIONS: Final = 3
 

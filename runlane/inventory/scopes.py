@@ -7,7 +7,9 @@ project that is deleted later stays in it and matches nothing, so a stored scope
 To test one host, call the SQL function `runlane_in_scope(scope, workspace, network, host)`.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from difflib import get_close_matches
 from ipaddress import ip_network
 from typing import Final
@@ -20,7 +22,15 @@ from runlane.db.connection import Connection
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
-__all__ = ["Scope", "is_pattern", "name_scope", "normalize_hosts", "require_unprotected", "resolve_scope"]
+__all__ = [
+    "Scope",
+    "is_pattern",
+    "name_scope",
+    "normalize_hosts",
+    "require_unprotected",
+    "resolve_scope",
+    "suggesting",
+]
 
 MAX_PATTERNS: Final = 20
 """Wildcards and ranges per scope. Each is compared with every host."""
@@ -40,6 +50,8 @@ _REMEDIES: Final = {
     "tag": "No target has it. Add it with `runlane target tag`.",
     "host": "Scan the target that contains it, or add it with `runlane target create`.",
 }
+
+_suggested_kinds: ContextVar[Collection[str]] = ContextVar("suggested_kinds", default=tuple(_NAMES))
 
 _MATCHES_PATTERN: Final = f"""
 SELECT EXISTS (SELECT FROM ({_NAMES["target"]}) t WHERE runlane_is_listed($2, name))
@@ -71,6 +83,16 @@ SELECT format('%s %s', name, id) FROM (
   UNION ALL SELECT 'rate limit', id, workspace_id, scope FROM rates) policy
 WHERE workspace_id = $1 AND scope -> $2::text ? $3 LIMIT 1
 """
+
+
+@contextmanager
+def suggesting(*, targets: bool, hosts: bool) -> Iterator[None]:
+    """Suggest only the names that a caller may list. `targets` includes tags and projects."""
+    token = _suggested_kinds.set([kind for kind in _NAMES if (hosts if kind == "host" else targets)])
+    try:
+        yield
+    finally:
+        _suggested_kinds.reset(token)
 
 
 async def require_unprotected(conn: Connection, workspace_id: UUID, kind: str, key: UUID) -> None:
@@ -191,9 +213,10 @@ async def _not_found(conn: Connection, workspace_id: UUID, kind: str, name: str)
     statement = " UNION ".join(
         f"(SELECT name FROM ({_NAMES[source]}) known WHERE name {side} LIMIT {_MAX_CANDIDATES})"
         for source in {"host": ("host", "target")}.get(kind, (kind,))
+        if source in _suggested_kinds.get()
         for side in ("< $2 ORDER BY name DESC", "> $2 ORDER BY name")
     )
-    candidates = [row["name"] for row in await conn.fetch(statement, workspace_id, name)]
+    candidates = [row["name"] for row in await conn.fetch(statement, workspace_id, name)] if statement else []
     suggestion = "".join(
         f"Did you mean '{each}'? " for each in get_close_matches(name.lower(), candidates, 1)
     )

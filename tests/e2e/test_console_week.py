@@ -63,7 +63,7 @@ async def test_from_alert_to_verified_fix(tmp_path: Path, fork_server: ForkServe
         ):
             link = await create_sign_in_link(runlane.platform.settings, "default", MEMBER, "operators")
             await browser.sign_in(page, link, sets_password=True)
-            await follow(page, "Scope")
+            await follow(page, "Policies")
             await act(page, "Allow range", "Range allowed", cidr=f"{NETWORK}.0/24")
             await follow(page, "Settings")
             await follow(page, "Add integration")

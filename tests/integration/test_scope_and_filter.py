@@ -695,3 +695,51 @@ async def test_trigger_refuses_types_like_the_other_features(site: Site) -> None
     for form, message in FILTER_MISTAKES:
         with pytest.raises(Refusal, match=f"{re.escape(message)}|A trigger cannot receive"):
             await site.send("PUT", "/definitions", {"definition": DEFINITION | {"on": [form]}})
+
+
+async def test_suggestions_reveal_only_names_that_the_caller_may_list(site: Site) -> None:
+    typos = {"target": "shpo.test", "tag": "retial", "project": "date", "host": "www.shop.tset"}
+    expected = {
+        "events:read": set(),
+        "targets:read": {"shop.test", "retail", "data"},
+        "inventory:read": {"www.shop.test"},
+    }
+    for permission, names in expected.items():
+        async with site.api.caller_in(
+            site.caller.workspace_id, sorted({"events:read", permission})
+        ) as caller:
+            answers = [await caller.http.get("/v1/events", params=[typo]) for typo in typos.items()]
+        assert {answer.status_code for answer in answers} == {404}
+        assert {name for each in answers for name in re.findall("mean '(.*?)'", each.text)} == names
+
+
+async def test_console_names_events_with_the_nouns_of_its_pages(site: Site) -> None:
+    created = await site.send(
+        "POST", "/integrations", {"kind": "slack", "name": "a", **INTEGRATIONS["slack"]}
+    )
+    async with signed_in(site.api, site.caller.workspace_id) as console:
+        for path in (f"/integrations/{created['id']}/events", "/notifications/preferences"):
+            text = text_of(await console.open(path))
+            assert "Finding" in text
+            assert not re.findall("(?i)asset|vulnerability|workflow|scan schedule", text)
+
+
+@pytest.mark.slow
+async def test_cli_resets_a_filter_and_sdk_applies_one(site: Site, tmp_path: Path) -> None:
+    body = {"kind": "slack", "name": "ours", **INTEGRATIONS["slack"], "min_severity": "high"}
+    created = await site.send("POST", "/integrations", body | {"scope": {"projects": ["data"]}})
+    events = [await finding_on(site, host) for host in ("lab.test", "db.lab.test")]
+    await sequence_events(site.pool, events)
+    wanted = EventFilter(types=("vulnerability.*",), scope=Scope(projects=["data"]))
+
+    async with served(site.api.app) as url:
+        terminal = Terminal(url, site.caller.key, tmp_path, site.api.settings)
+        await terminal.run("alert", "integration", "update", "ours", "--reset-filter", "--type", "job.failed")
+        with Client(url, site.caller.key) as client:
+            listed = await asyncio.to_thread(lambda: list(client.events(wanted)))
+            streamed = await asyncio.to_thread(lambda: next(client.stream_events(wanted, after=0)))
+
+    changed = await site.send("GET", f"/integrations/{created['id']}")
+    assert (changed["types"], changed["min_severity"]) == (["job.failed"], None)
+    assert not Scope(**changed["scope"])
+    assert [each.subject for each in (*listed, streamed)] == [events[1].subject] * 2

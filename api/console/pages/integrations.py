@@ -26,6 +26,7 @@ from runlane.alerts.integrations.model import (
 )
 from runlane.alerts.integrations.transports.smtp import Security
 from runlane.bridge.events import LEAVES
+from runlane.bridge.events.filters import describe_type
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Scope
 
@@ -206,7 +207,7 @@ async def show_delivery(context: Context, delivery_id: UUID) -> View:
     return View(delivery.type, blocks, badges=[Status(delivery.state)], actions=actions)
 
 
-@action("/integrations/deliveries/{delivery_id:uuid}/resend", Scope.INTEGRATIONS_WRITE, "Resend")
+@action("/integrations/deliveries/{delivery_id:uuid}/resend", Scope.INTEGRATIONS_WRITE, "Redeliver")
 async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
     delivery = await rest.get_delivery(context.access, delivery_id)
 
@@ -286,7 +287,8 @@ async def choose_events(context: Context, integration_id: UUID) -> Form:
 
     kind = integration.kind
     names = {*integration.types, *(name for name in LEAVES if can_receive(kind, [name], name))}
-    choices = {name: humanize(name.replace("*", "(all)").replace(".", " ")) for name in sorted(names)}
+    labels = {name: humanize(describe_type(name).replace("*", "(all)")) for name in names}
+    choices = dict(sorted(labels.items(), key=lambda choice: choice[1]))
     fields = [
         _preset_field(kind, "A preset replaces the minimum severity and the events."),
         *scope_fields(integration.scope),

@@ -15,6 +15,7 @@ from runlane.alerts.messages.model import EventSummary, get_event_path, get_subj
 from runlane.alerts.notifications import rules
 from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
 from runlane.bridge import events
+from runlane.bridge.events.filters import describe_type, list_patterns
 from runlane.workspaces.api_keys import Scope
 from runlane_sdk.event_filter import MinSeverity, TypePattern
 
@@ -86,8 +87,8 @@ async def set_preferences(context: Context) -> Form:
             *member, Preferences(events.Severity(body.min_severity), tuple(body.muted_types))
         )
 
-    domains = sorted({name.partition(".")[0] for name in NOTIFYING_TYPES})
-    choices = {f"{domain}.*": humanize(domain) for domain in domains}
+    patterns = sorted({list_patterns(name)[0] for name in NOTIFYING_TYPES}, key=describe_type)
+    choices = {pattern: humanize(describe_type(pattern).removesuffix(" *")) for pattern in patterns}
     fields = [
         Field("min_severity", "Minimum severity", default=current.min_severity),
         Field("muted_types", "Do not notify me about", choices=choices, default=list(current.muted_types)),

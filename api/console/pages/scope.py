@@ -75,7 +75,7 @@ async def load_network_field(context: Context, help_text: str) -> Field:
     )
 
 
-@page("/scope", Scope.TARGETS_READ, "Scope")
+@page("/scope", Scope.TARGETS_READ, "Policies")
 async def show_scope(context: Context) -> View:
     access = context.access
     (workspace,) = await workspaces.list_workspaces(access.conn, access.workspace_id)
@@ -103,7 +103,7 @@ async def show_scope(context: Context) -> View:
         wrap=True,
     )
     policies = await _load_policies(context) if context.can(Scope.RUNS_READ) else []
-    return View("Scope", [ranges, *policies, internal, Pager(found.next)])
+    return View("Policies", [ranges, *policies, internal, Pager(found.next)])
 
 
 async def _load_policies(context: Context) -> list[Table]:

@@ -150,6 +150,15 @@ def _explain(event_filter: EventFilter, available: Collection[str], receiver: st
     return f"Unknown event type {entry!r}. {remedy}"
 
 
+def describe_type(entry: str) -> str:
+    """Return an event type or pattern in the words that users know, such as `host port opened`."""
+    text = entry.replace("project.assets", "project.hosts")
+    for noun, domain in (*_DOMAINS.items(), ("step", "workflow.step"), ("trigger", "workflow.trigger")):
+        text = re.sub(rf"^{re.escape(domain)}\.", f"{noun}.", text)
+    text = re.sub(r"^workflow\.(?!\*)", "definition.", text)
+    return text.replace("workflow.*", "run.*").replace("scan.*", "schedule.*").replace(".", " ")
+
+
 def _is_emitted(entry: str) -> bool:
     return entry.startswith(EMITTED_PREFIX) and bool(re.fullmatch(EVENT_NAME, entry[len(EMITTED_PREFIX) :]))
 

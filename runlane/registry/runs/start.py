@@ -358,7 +358,10 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     if missing := await find_missing_targets(conn, request.workspace_id, unselected):
         raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     if not count:
-        detail = "The run has nothing to scan. Specify a target, host, tag or project that matches a host."
+        detail = (
+            "The run has nothing to scan. Specify a target, host, tag or project that matches a host. "
+            "A project has only discovered hosts, so scan its targets first."
+        )
         raise Invalid(detail, code=NO_TARGET, fields={"scope.targets": detail})
     if count > MAX_TARGETS:
         detail = f"The run has more than {MAX_TARGETS} targets and single hosts. Split it into several runs."

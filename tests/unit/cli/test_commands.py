@@ -250,6 +250,8 @@ def test_malformed_response_names_the_field(response: Json) -> None:
         ("hosts --port=80,443", "host list --port 80 --port 443"),
         ("vulns ls --severity high,critical", "finding list --severity high --severity critical"),
         ("run new -t a.test,b.test --set a.ports=1,2", "run start -t a.test -t b.test --set a.ports=1,2"),
+        ("assets --host a.test,b.test", "host list --host a.test --host b.test"),
+        ("scan --project=shop,blog", "scan --project shop --project blog"),
         ("tasks", "work list"),
         ("run status", "run show"),
         ("job logs", "job tail"),

@@ -37,6 +37,7 @@ async def test_run_with_an_empty_scope_is_rejected(caller: Caller) -> None:
     for scope in (Scope().model_dump(), {"projects": ["empty"]}):
         response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, "scope": scope})
         assert_problem(response, 422, "run.no_target")
+        assert "scan its targets first" in response.json()["detail"]
 
 
 async def test_tag_update_applies_to_the_whole_selection(api: ApiHarness, caller: Caller, pool: Pool) -> None:
