@@ -408,7 +408,8 @@ class CheckCoverage:
     verified: tuple[str, ...] = ()
     """Checks, as `CHECK` or `CHECK URL`, whose negative response itself identified the application."""
     witness: Mapping[str, str] = field(default_factory=dict)
-    """Descriptions that identify the application. A key that is a path applies to the findings below it."""
+    """Descriptions that identify the application. A key that is a path applies to the findings below it, and
+    a `finding_key` to that finding."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for two vulnerability scans if they ran the same set of checks.

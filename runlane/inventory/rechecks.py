@@ -32,7 +32,7 @@ from runlane.inventory.subjects import PinnedAsset
 from runlane.inventory.triage import IS_UNSETTLED, FindingStatus
 from runlane.inventory.upserts import to_json
 from runlane.scanning.catalog import PROBE_NAMES
-from runlane.scanning.tools.outcomes import DENIED
+from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, ORDINARY, finding_key
 
 _MAX_REASON_LENGTH: Final = 1_000
 
@@ -55,6 +55,12 @@ class _Finding:
     @property
     def path(self) -> str:
         return "/" + "".join((self.url or "").split("/", 3)[3:])
+
+    def is_described_by(self, key: str) -> bool:
+        """Return whether an entry of a witness applies to this finding."""
+        if key.startswith("/"):
+            return self.url is not None and self.path.startswith(key)
+        return not key.startswith(FINDING_KEY_PREFIX) or key == finding_key(self.check_id, self.url)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,10 +215,10 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     # A program that was blocked is as silent as one that found nothing, whatever the probes saw.
     if not coverage.witness and job.tool_id not in PROBE_NAMES:
         return f"{job.tool_id} does not show whether it was blocked. Verify the fix, and resolve it by hand"
-    if not finding.witness:
+    witness = {name: text for name, text in (finding.witness or {}).items() if finding.is_described_by(name)}
+    if not witness:
         return "the run that found it could not identify it" if coverage.witness else None
-    for name, before in finding.witness.items():
-        is_relevant = not name.startswith("/") or (finding.url and finding.path.startswith(name))
-        if is_relevant and (now := coverage.witness.get(name, "not seen")) not in (before, DENIED):
+    for name, before in witness.items():
+        if (now := coverage.witness.get(name, "not seen")) not in (before, DENIED, ORDINARY):
             return f"{name} was {before}, and is now {now}"
     return None

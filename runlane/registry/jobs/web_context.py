@@ -15,12 +15,11 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'url', CASE WHEN 'url' = ANY ($keys) AND s.web_seen_at IS NOT NULL THEN s.url END,
   'was_web', CASE WHEN 'was_web' = ANY ($keys) THEN s.web_seen_at IS NOT NULL END,
   'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
-    SELECT DISTINCT v.check_id || ' ' || v.url FROM vulnerabilities v
+    SELECT DISTINCT concat_ws(' ', v.check_id, v.url) FROM vulnerabilities v
     WHERE v.workspace_id = $workspace_id AND v.asset_id = j.asset_id AND v.port = s.port
       AND v.tool_id = j.tool_id
       AND (coalesce(v.resolved_at, v.closed_at) IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
-      AND v.url IS NOT NULL
     ORDER BY 1 LIMIT $limit
   ) END
 )) AS context
@@ -41,7 +40,7 @@ async def get_web_context(
     - `domain`: the target's domain.
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
-    - `known_findings`: the service's open findings, each as a check ID, a space and a URL.
+    - `known_findings`: the service's open findings, each as `CHECK` or `CHECK URL`.
     """
     if not (keys := TOOLS[tool_id].web_context if tool_id in TOOLS else ()):
         return {}

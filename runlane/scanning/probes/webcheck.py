@@ -40,6 +40,7 @@ from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import integer
 from runlane.scanning.tools.checks.model import Check, HttpRule, search
 from runlane.scanning.tools.harmless import is_file
+from runlane.scanning.tools.headers import BROWSER_USER_AGENT
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.redaction import redact_urls
@@ -57,7 +58,6 @@ _NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
 _UNLINKED_DIRECTORIES: Final = ("/backup/", "/backups/", "/data/", "/files/", "/logs/", "/uploads/")
 _PLAIN_GET: Final = HttpRule()
-_BROWSER: Final = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"}
 _NEEDS_CREDENTIALS: Final = re.compile(rb"(?i)anonymous|auth|credential|login|permission|token")
 
 
@@ -265,7 +265,7 @@ class _Checker:
         if self._results.get((check, url)) or check.default_login or MASK in str(url):
             return True
         rule, needs_login = self._rules[check], "CWE-306" in check.cwe
-        as_browser = replace(rule, headers={**_BROWSER, **rule.headers})
+        as_browser = replace(rule, headers={"User-Agent": BROWSER_USER_AGENT, **rule.headers})
         first = await self._get(url, as_browser, MAX_SCRIPT_BYTES, is_anonymous=needs_login)
         if first is None:
             return False

@@ -8,6 +8,7 @@ from runlane.core.secret_refs import is_reference
 
 MAX_HEADERS: Final = 20
 MAX_VALUE_LENGTH: Final = 8_192
+BROWSER_USER_AGENT: Final = "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"
 
 _NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _VALUE: Final = re.compile(r"[\t\x20-\x7e]*")

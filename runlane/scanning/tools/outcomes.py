@@ -18,6 +18,11 @@ COVERAGE_DROPPED: Final = (
 )
 DENIED: Final = "denied"
 """The witness of a directory that now refuses access, which is a fix whatever was in it."""
+ORDINARY: Final = "an ordinary answer"
+"""The witness of a finding whose location responds as a fixed one would, whatever it did before."""
+UNIDENTIFIED: Final = "not identified"
+"""The witness of a new finding and its site until a response replaces it, so that neither goes unchecked."""
+FINDING_KEY_PREFIX: Final = "check "
 
 
 class JobReason(StrEnum):
@@ -87,3 +92,8 @@ class Outcome(StrEnum):
     REJECTED = "rejected"
     CANCELLED = "cancelled"
     STALE = "stale"
+
+
+def finding_key(check: str, url: str | None) -> str:
+    """Return the key of the witness entry that applies only to one finding of a service."""
+    return f"{FINDING_KEY_PREFIX}{check}{f' at {url}' if url else ''}".partition("?")[0]

@@ -9,7 +9,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,13 +17,13 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
+import pytest_asyncio
 
 from runlane.registry.runs.rescans import get_retest
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import banners, dnscheck, netcheck, portprobe, udpcheck, webcheck, webprobe
 from runlane.scanning.probes.job import ProbeResult
 from runlane.scanning.protocol import ClaimedJob
-from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.worker.batch import BatchSpec
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.config import ScanLimits
@@ -33,7 +33,7 @@ from tests.support.ports import free_port
 from tests.support.registry.merge_harness import MergeHarness, at
 from tests.support.scanner import program_batches
 from tests.support.scanner.fake_projectdiscovery import install
-from tests.support.scanner.probe_servers import LOOPBACK, run_job
+from tests.support.scanner.probe_servers import LOOPBACK, run_job, serve_dns
 from tests.support.scanner.program_jobs import ADAPTERS
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_sshd, run_valkey
@@ -58,6 +58,12 @@ FILES = {
 @pytest.fixture(autouse=True)
 def short_banner_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
+
+
+@pytest_asyncio.fixture(scope="module")
+async def launcher() -> AsyncIterator[Launcher]:
+    async with Launcher() as launcher:
+        yield launcher
 
 
 def site(rules: str = "", **certificate: Any) -> Server:
@@ -163,6 +169,67 @@ BAN = """tcp-request content set-var(proc.banned) int(1) if { req.payload(0,1) -
          tcp-request content reject if { var(proc.banned) -m found }"""
 
 
+def banning(trigger: str, status: int, rules: str = "") -> Server:
+    """Put a proxy in front of a site. It answers `status` from the first request that meets `trigger`."""
+
+    @contextmanager
+    def start(folder: Path, port: int) -> Iterator[None]:
+        inner = free_port(ADDRESS)
+        config = f"""listen front
+            mode http
+            bind {ADDRESS}:{port}
+            http-request set-var(proc.banned) int(1) if {{ {trigger} }}
+            http-request return status {status} if {{ var(proc.banned) -m found }}
+            server site {ADDRESS}:{inner}\n"""
+        write_files(folder, {"proxy.conf": config})
+        argv = [require_program("haproxy"), "-db", "-q", "-f", "proxy.conf"]
+        with site(rules)(folder, inner), run_daemon(argv, folder, (ADDRESS, port)):
+            yield
+
+    return start
+
+
+def ftp(*settings: str) -> Server:
+    def start(folder: Path, port: int) -> AbstractContextManager[object]:
+        lines = (
+            "listen=YES",
+            f"listen_address={ADDRESS}",
+            f"listen_port={port}",
+            "run_as_launching_user=YES",
+        )
+        write_files(folder, {"ftp.conf": "\n".join((*lines, "seccomp_sandbox=NO", *settings, ""))})
+        return run_daemon([require_program("vsftpd"), str(folder / "ftp.conf")], folder, (ADDRESS, port))
+
+    return start
+
+
+def samba(*settings: str) -> Server:
+    def start(folder: Path, port: int) -> AbstractContextManager[object]:
+        if os.geteuid():
+            pytest.skip("Samba needs root.")
+        names = (
+            "private dir",
+            "ncalrpc dir",
+            *(f"{each} directory" for each in ("state", "cache", "lock", "pid")),
+        )
+        lines = ("[global]", f"interfaces = {ADDRESS}/8", "bind interfaces only = yes", f"smb ports = {port}")
+        write_files(
+            folder, {"smb.conf": "\n".join((*lines, *(f"{each} = {folder}" for each in names), *settings))}
+        )
+        argv = [
+            require_program("smbd"),
+            "-F",
+            "--no-process-group",
+            "-l",
+            ".",
+            "-s",
+            str(folder / "smb.conf"),
+        ]
+        return run_daemon(argv, folder, (ADDRESS, port))
+
+    return start
+
+
 def zones(records: Mapping[str, str | None], *transferable: str) -> Server:
     return lambda folder, port: run_nsd(folder, (ADDRESS, port), records, transferable)
 
@@ -209,6 +276,8 @@ class Weakness:
     unreachable: Mapping[str, Server] = field(default_factory=dict)
     options: Mapping[str, object] = field(default_factory=dict)
     with_nmap: bool = False
+    service: str | None = None
+    """The port's protocol, to spare the port scan."""
 
 
 def dot_files(rule: str) -> Server:
@@ -263,6 +332,19 @@ SEARCH = """default_type application/json; location = / { return 200 '{"name":"a
             location = /_cluster/health { return 200 '{"cluster_name":"a","active_shards":1}'; }"""
 DANGLING = "app CNAME gone.lab.test."
 OPEN_ZONE = {HOST: ""}
+NO_ENV = "location = /.env { return 404; }"
+TEMPLATES = {
+    "env-file": {"type": "http", "paths": ["/.env", "/account/.env", "/.env.old"], "word": "DB_PASSWORD"},
+    "git-config": {"type": "http", "path": "/.git/config", "word": "[core]"},
+    "old-version": {"type": "http", "path": "/version", "word": "1.0"},
+    "expired-ssl": {"type": "ssl", "tls": "expired"},
+}
+"""What the stand-in for nuclei looks for. It sends real requests."""
+
+
+def version(number: str) -> Server:
+    return site(f"location = /version {{ return 200 '<title>Shop {number}</title>'; }}")
+
 
 WEAKNESSES = {
     "web": Weakness(
@@ -428,11 +510,20 @@ WEAKNESSES = {
         "exposed-git",
         site(),
         open={
+            "proxy without a route": SITE_OBSTACLES["proxy without a route"],
             "403 for nmap": site("if ($http_user_agent ~ Nmap) { return 403; }"),
             "404 for nmap's dot files": dot_files("if ($http_user_agent ~ Nmap) { return 404; }"),
+            "ban during the scripts": banning("path_beg /.git", 404),
         },
-        resolved={},
+        resolved=SITE_FIXES,
         unreachable=GONE,
+    ),
+    "nmap, banned after the finding": Weakness(
+        "nmapcheck",
+        "exposed-git",
+        banning("path /.gitignore", 404),
+        {"ban": banning("path_beg /.git", 404)},
+        {},
     ),
     "nmap on a protocol": Weakness(
         "nmapcheck",
@@ -443,8 +534,84 @@ WEAKNESSES = {
             "another protocol": ssh,
             "nmap's command refused": redis("--rename-command", "INFO", "ABOUT"),
         },
-        resolved={},
+        resolved={"password": redis("--requirepass", "new")},
         unreachable={"stopped": nothing},
+    ),
+    "nmap on a protocol that denies by disconnecting": Weakness(
+        "nmapcheck",
+        "memcached-no-auth",
+        memcached(),
+        {},
+        {"password": memcached("-Y", "users")},
+        service="memcached",
+    ),
+    "nmap on a login": Weakness(
+        "nmapcheck",
+        "ftp-anonymous",
+        ftp("anonymous_enable=YES"),
+        service="ftp",
+        open={"proxy without a backend": proxy_without_backend},
+        resolved={
+            "denied": ftp(
+                "anonymous_enable=YES",
+                "userlist_enable=YES",
+                "userlist_deny=NO",
+                f"userlist_file={os.devnull}",
+            )
+        },
+    ),
+    "nmap with a negative result": Weakness(
+        "nmapcheck",
+        "smb-signing-optional",
+        samba(),
+        service="microsoft-ds",
+        open={"address refused": samba("hosts deny = ALL", "hosts allow = 192.0.2.1")},
+        resolved={"required": samba("server signing = mandatory")},
+    ),
+    "nuclei on a site": Weakness(
+        "nuclei",
+        "env-file",
+        site(),
+        open={
+            "proxy without a route": SITE_OBSTACLES["proxy without a route"],
+            "403 for nuclei": site("if ($http_accept_language = en) { return 403; }"),
+            "404 for the configured agent": dot_files("if ($http_user_agent = Audit) { return 404; }"),
+            "ban during the templates": banning("path_beg /.env", 404),
+            "challenge for one path": site("location = /.env { return 200 '<title>One moment</title>'; }"),
+        },
+        resolved={"denied": SITE_FIXES["denied"], "one of two files deleted": site(NO_ENV)},
+        options={"headers": {"User-Agent": "Audit"}},
+    ),
+    "nuclei, banned after the finding": Weakness(
+        "nuclei", "env-file", banning("path /.env.old", 404), {"ban": banning("path_beg /.env", 404)}, {}
+    ),
+    "nuclei behind a proxy": Weakness(
+        "nuclei",
+        "env-file",
+        routed(PROXY, API),
+        open={"unrouted": routed("")},
+        resolved={"deleted": routed(PROXY, API + NO_FILE)},
+    ),
+    "nuclei with a session": Weakness(
+        "nuclei",
+        "env-file",
+        account(SESSION),
+        open={"expired": account("return 403;")},
+        resolved={"deleted": account(SESSION, "location = /account/.env { return 404; }")},
+        options={"headers": {"Cookie": "session=1"}},
+    ),
+    "nuclei with a built-in equivalent": Weakness(
+        "nuclei", "git-config", site(), {}, {"deleted": SITE_FIXES["deleted"]}
+    ),
+    "nuclei on a page that stays": Weakness(
+        "nuclei", "old-version", version("1.0"), {}, {"upgraded": version("2.0")}
+    ),
+    "nuclei on TLS": Weakness(
+        "nuclei",
+        "expired-ssl",
+        site(name=HOST, days=-1),
+        open={"default certificate": site(name="proxy.test", days=90)},
+        resolved={"renewed": site(name=HOST, days=90)},
     ),
     "nmap on TLS": Weakness(
         "nmapcheck",
@@ -462,41 +629,51 @@ PROBES = {"netcheck": netcheck, "udpcheck": udpcheck, "dnscheck": dnscheck, "web
 Results = dict[str, tuple[list[Any], ProbeResult]]
 
 
-async def scan(weakness: Weakness, folder: Path, port: int, earlier: Results) -> Results:
+async def scan(launcher: Launcher, weakness: Weakness, folder: Path, port: int, earlier: Results) -> Results:
     """Run the weakness's tool after the probes that it needs, with the details that a run would pass on."""
     target: dict[str, Any] = {"host": HOST, "address": ADDRESS, "port": port}
     options, results = dict(weakness.options), {}
     if weakness.tool == "dnscheck":
         options["resolver"] = f"{ADDRESS}:{port}"
+    elif weakness.service:
+        target["service"] = weakness.service
     elif weakness.tool != "udpcheck":
         results["portprobe"] = await run_job(portprobe.run_job, target, ports=port)
         for record in (*earlier.get("portprobe", [[]])[0], *results["portprobe"][0]):
             target |= {name: record[name] for name in ("service", "tls") if record.get(name) is not None}
         if target.get("service") == "http":
             results["webprobe"] = await run_job(webprobe.run_job, target | {"was_web": True}, **options)
-        elif builtin_checks()[weakness.check].http:
+        elif weakness.tool == "webcheck":
             return results
-    if weakness.tool == "nmapcheck":
-        if target.get("tls"):
-            del target["service"]  # Leaves only the TLS scripts.
-        return results | {"nmapcheck": await run_nmap(folder, target)}
-    if weakness.with_nmap:
-        results["nmapcheck"] = await run_nmap(folder, target)
     found = earlier.get(weakness.tool, [[]])[0]
-    target["known_findings"] = [f"{each['check']} {each['url']}" for each in found if "url" in each]
+    target["known_findings"] = [f"{each['check']} {each.get('url') or ''}".strip() for each in found]
+    if weakness.tool == "nuclei":
+        install(folder, templates=[{"id": weakness.check, **TEMPLATES[weakness.check]}])
+        if target.get("service") == "http":
+            target["url"] = f"{'https' if target.get('tls') else 'http'}://{HOST}:{port}/"
+        return results | {"nuclei": await run_program(launcher, "nuclei", folder, target, options)}
+    if weakness.tool == "nmapcheck" and target.get("tls"):
+        del target["service"]  # Leaves only the TLS scripts.
+    if weakness.tool == "nmapcheck" or weakness.with_nmap:
+        require_program("nmap")
+        results["nmapcheck"] = await run_program(launcher, "nmapcheck", folder, target, {})
+    if weakness.tool == "nmapcheck":
+        return results
     if "headers" in options:  # No link leads to this file.
         target["known_findings"] = [f"{weakness.check} http://{HOST}:{port}/account/.env"]
     probe = PROBES[weakness.tool].run_job
     return results | {weakness.tool: await run_job(probe, target, only=[weakness.check], **options)}
 
 
-async def run_nmap(folder: Path, target: dict[str, Any]) -> tuple[list[Any], ProbeResult]:
-    require_program("nmap")
+async def run_program(
+    launcher: Launcher, tool: str, folder: Path, target: dict[str, Any], options: Mapping[str, object]
+) -> tuple[list[Any], ProbeResult]:
     jobs = (ClaimedJob("1", 1, target | {"kind": "service"}),)
-    spec = BatchSpec(TOOLS["nmapcheck"], jobs, {"allow": LOOPBACK}, f"test/{uuid4()}", ScanLimits())
-    async with Launcher() as launcher:
-        host = ProgramHost(launcher, folder / "work", install(folder))
-        done = (await program_batches.run(create_program_batch(host, ADAPTERS["nmapcheck"], spec)))["1"]
+    async with serve_dns({HOST: {"A": [ADDRESS]}}) as dns:
+        options = {**options, "allow": LOOPBACK, "resolver": dns.address}
+        spec = BatchSpec(TOOLS[tool], jobs, options, f"test/{uuid4()}", ScanLimits())
+        host = ProgramHost(launcher, folder / "work", {"nuclei": str(folder / "nuclei")})
+        done = (await program_batches.run(create_program_batch(host, ADAPTERS[tool], spec)))["1"]
     result = ProbeResult(
         error=done.error, complete=done.complete, reachable=done.reachable, coverage=done.coverage
     )
@@ -532,7 +709,7 @@ async def merge_run(
     ],
 )
 async def test_only_a_real_fix_resolves_a_finding(
-    merge_harness: MergeHarness, tmp_path: Path, name: str, change: str, status: str
+    merge_harness: MergeHarness, launcher: Launcher, tmp_path: Path, name: str, change: str, status: str
 ) -> None:
     weakness, port = WEAKNESSES[name], free_port(ADDRESS)
     states: list[Results] = []
@@ -540,7 +717,7 @@ async def test_only_a_real_fix_resolves_a_finding(
         folder = tmp_path / str(number)
         folder.mkdir()
         with server(folder, port):
-            states.append(await scan(weakness, folder, port, states[0] if states else {}))
+            states.append(await scan(launcher, weakness, folder, port, states[0] if states else {}))
     before, after = states
     scanned, retested = merge_harness, await MergeHarness.create(merge_harness.pool)
     for inventory in (scanned, retested):

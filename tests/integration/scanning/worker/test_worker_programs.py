@@ -94,21 +94,21 @@ async def test_external_program_results_reach_inventory(
 
 
 @pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
-async def test_definition_with_all_programs_finds_and_rechecks_findings(
+async def test_definition_with_all_programs_finds_and_resolves_findings(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
     pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
     async with pool.acquire() as conn:
         target_id = await insert_target(conn, workspace_id, "domain", "lab.test")
 
-    async def scan(definition: Definition) -> dict[str, bool]:
+    async def scan(definition: Definition) -> dict[str, str]:
         async with pool.acquire() as conn, conn.transaction():
             started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         assert await full_deployment.wait_for_run(started.run_id, wait_s=300) == "completed"
         assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
-        rows = await pool.fetch("SELECT * FROM vulnerabilities WHERE tool_id = 'nuclei' AND status = 'open'")
-        return {row["check_id"]: "no longer matches" in str(row["status_reason"]) for row in rows}
+        rows = await pool.fetch("SELECT check_id, status FROM vulnerabilities WHERE tool_id = 'nuclei'")
+        return {row["check_id"]: row["status"] for row in rows}
 
     found = Reply(headers={"Server": "nginx/1.24.0"})
     replies: dict[str, Reply | bytes] = {}
@@ -129,8 +129,8 @@ async def test_definition_with_all_programs_finds_and_rechecks_findings(
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
         after = [await scan(definition.with_steps({"ports", "http", "httpx", "nuclei"})) for _ in range(2)]
 
-    assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), False)
-    assert after == [before | {"fixed": True}] * 2
+    assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
+    assert after == [before, before | {"fixed": "resolved"}]
     (service,) = await pool.fetch(
         "SELECT host(address), product, version, cpe[1], status FROM asset_services"
     )
