@@ -333,7 +333,7 @@ SEARCH = """default_type application/json; location = / { return 200 '{"name":"a
 DANGLING = "app CNAME gone.lab.test."
 OPEN_ZONE = {HOST: ""}
 NO_ENV = "location = /.env { return 404; }"
-TEMPLATES = {
+TEMPLATES: dict[str, dict[str, object]] = {
     "env-file": {"type": "http", "paths": ["/.env", "/account/.env", "/.env.old"], "word": "DB_PASSWORD"},
     "git-config": {"type": "http", "path": "/.git/config", "word": "[core]"},
     "old-version": {"type": "http", "path": "/version", "word": "1.0"},

@@ -1,6 +1,7 @@
 """Adapters run against loopback servers, with the real nmap and stand-ins for the other programs."""
 
 import json
+import re
 import shutil
 import socket
 from collections.abc import AsyncIterator
@@ -36,6 +37,7 @@ ZONE = {
     "pool.test": {"A": ["127.0.0.1", "127.0.0.2"]},
 }
 ENV_FILE = {"id": "env-file", "type": "http", "path": "/.env"}
+WITNESS_PATHS = ("/", "/RANDOM")
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,10 @@ def service(port: int, address: str = "127.0.0.1") -> dict[str, Any]:
     return {"host": "app.lab.test", "address": address, "port": port, "url": f"http://app.lab.test:{port}/"}
 
 
+def list_paths(targets: list[str]) -> set[str]:
+    return {re.sub("0[0-9a-f]{24}$", "RANDOM", target) for target in targets}
+
+
 def values(result: AttemptResult, field: str) -> list[object]:
     return [json.loads(record).get(field) for record in result.records]
 
@@ -92,7 +98,7 @@ async def test_nuclei_respects_exclusions_scope_and_opt_ins(scanner: Scanner) ->
         install(scanner.folder, templates=templates)
 
         (restricted,) = await scanner.run("nuclei", service(web.port), deny=[f":{other.port}"])
-        assert (web.targets, other.connections) == (["/.env"], 0)
+        assert (list_paths(web.targets), other.connections) == ({"/.env", *WITNESS_PATHS}, 0)
         (opted_in,) = await scanner.run("nuclei", service(web.port), default_logins=True)
 
     assert values(restricted, "check") == ["env-file", "caa"]
@@ -173,7 +179,8 @@ async def test_nuclei_runs_exploits_only_in_an_intrusive_scan(scanner: Scanner, 
         job = service(server.port) | {"products": ["Apache Tomcat"]}
         [result] = await scanner.run("nuclei", job, intrusive=intrusive)
 
-    assert {target[1:] for target in server.targets} == (set(kinds) if intrusive else {"panel"})
+    expected = {f"/{name}" for name in (kinds if intrusive else ["panel"])}
+    assert list_paths(server.targets) == {*expected, *WITNESS_PATHS}
     assert result.error == (None if intrusive else "Apache Tomcat was not tested for exploits.")
 
 
