@@ -56,12 +56,17 @@ LISTS: Final = {
         for filters in (
             "status=false_positive", "severity=critical", "severity=high,critical", "assignee=me",
             "overdue=true", "exploited=true", "since=7d", "project=bench", "search=bench", "run={run_id}",
+            "host=10.0.0.0/8",
         )
     },
     "/findings?sort=-created_at": "-created_at",
     "/inventory": "-created_at",
     "/inventory?sort=value": "value",
+    "/inventory?sort=-risk": "-risk",
+    "/inventory?host=10.0.0.0/8": "-created_at",
+    "/inventory?search=2001:db8::1": "-created_at",
     "/inventory/services": "-created_at",
+    "/inventory/services?host=10.0.0.0/8": "-created_at",
     "/inventory/services?port=443": "-created_at",
     "/inventory/certificates": "certificate_expiry",
     "/inventory/urls": "-created_at",
@@ -77,6 +82,15 @@ LISTS: Final = {
     "/audit": "-recorded_at",
 }  # fmt: skip
 """Each list and its order. Filters match at least a tenth of the rows, or the 160 unfinished runs or jobs."""
+
+PAGES: Final = (
+    "/targets/{target_id}",
+    "/targets/{target_id}/records",
+    "/inventory/addresses/10.0.0.7",
+    "/inventory/addresses/2001:db8::1",
+    "/inventory?host=10.0.0.64/26",
+)
+"""Pages that are not one long list. The target has all hosts, and a quarter share the IPv6 address."""
 
 # Row n of every table has the same id, so that rows can refer to each other without joins.
 _ROWS: Final = """
@@ -99,8 +113,10 @@ SELECT id, workspace, first, 'a', 'noop', 'probe', 'bench', id, id, jsonb_build_
        CASE WHEN is_open THEN 'pending' WHEN n % 4 = 0 THEN 'failed' ELSE 'cancelled' END,
        CASE WHEN NOT is_open THEN at END
 FROM rows;
-INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen)
-SELECT id, workspace, id, host, at, at FROM rows;
+ALTER TABLE assets ENABLE ALWAYS TRIGGER insert_addresses;
+INSERT INTO assets (id, workspace_id, target_id, value, addresses, first_seen, last_seen)
+SELECT id, workspace, id, host, ARRAY['10.0.0.0'::inet + n, '2001:db8::'::inet + n % 4], at, at FROM rows;
+INSERT INTO targets (workspace_id, kind, value) SELECT id, 'domain', 'bench.test' FROM workspaces;
 INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen, tls)
 SELECT id, workspace, id, CASE WHEN n % 4 = 0 THEN 443 ELSE 80 END, 'tcp', at, at,
        jsonb_build_object('not_after', at)
@@ -201,14 +217,16 @@ async def measure(platform: Platform) -> list[Timing]:
             if len(pages) >= GROUP_SIZE:
                 timings += await _time_pages(small, large, pages)
                 pages.clear()
+        for path in PAGES:
+            pages[path] = fill_path(path, small.ids), fill_path(path, large.ids)
         return timings + await _time_pages(small, large, pages)
 
 
 async def _time_pages(small: _Console, large: _Console, pages: Mapping[str, tuple[str, str]]) -> list[Timing]:
     """Time pages in turns. `pages` maps each one's name to its URLs in the small and the large database."""
-    for small_url, large_url in pages.values():
-        await small.check_is_full(small_url)
-        await large.check_is_full(large_url)
+    for name, (small_url, large_url) in pages.items():
+        for console, url in ((small, small_url), (large, large_url)):
+            await (console.client.open(url) if name in PAGES else console.check_is_full(url))
     samples: dict[str, list[tuple[float, float]]] = {name: [] for name in pages}
     for _ in range(WARM_UP_ROUNDS + ROUNDS):
         for name, (small_url, large_url) in pages.items():
@@ -234,9 +252,10 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
         admin = await asyncpg.connect(database_url(str(stack.database_admin), name))
         try:
             first_id = await _insert_rows(admin, rows)
+            target_id = str(await admin.fetchval("SELECT id FROM targets WHERE value = 'bench.test'"))
         finally:
             await admin.close()
-        yield _Console(client, {"run_id": first_id, "integration_id": first_id})
+        yield _Console(client, {"run_id": first_id, "integration_id": first_id, "target_id": target_id})
 
 
 async def _insert_rows(admin: Connection, rows: int) -> str:

@@ -6,7 +6,7 @@ buttons for it are hidden. A table cell may hold text, a number, a time, None, a
 such as `Link`, or a list of those.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from operator import attrgetter
@@ -21,7 +21,7 @@ _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "expiring unreachable",
+    "expiring unreachable moved",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded",
@@ -41,6 +41,7 @@ _SYMBOLS = {
     "disputed": "?",
     "overdue": "!",
     "new": "+",
+    "moved": "→",
     "unread": "★",
     "excluded": "⊘",
     "false_positive": "≠",
@@ -116,6 +117,29 @@ class Lines:
 
     main: object
     note: object
+
+
+@dataclass(frozen=True)
+class Branch:
+    """A table cell that is indented to its depth in a tree. A root has the depth 0."""
+
+    content: object
+    depth: int
+
+
+@dataclass(frozen=True)
+class Pairs:
+    """A table cell with one line for each label and its value."""
+
+    items: Sequence[tuple[object, object]]
+
+
+@dataclass(frozen=True)
+class Image:
+    """A table cell with a small picture that opens in full size."""
+
+    path: str
+    description: str
 
 
 @dataclass(frozen=True)
@@ -335,6 +359,10 @@ def id_link(collection: str, resource_id: object) -> Link | None:
     would not tell them apart.
     """
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
+
+
+def link_addresses(addresses: Iterable[object]) -> list[Link]:
+    return [Link(str(address), f"/inventory/addresses/{address}") for address in addresses]
 
 
 def run_tabs(run_id: object) -> list[Link]:

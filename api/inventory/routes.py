@@ -46,7 +46,10 @@ InventoryParams = Annotated[InventoryQuery, Query()]
 
 @router.get("/hosts", responses=problems(NotFound))
 async def list_hosts(access: ReadInventory, query: InventoryParams) -> PageOf[Host]:
-    """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`."""
+    """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`.
+
+    Sorting by `risk` lists only the hosts that have an open finding, in the order of their riskiest one.
+    """
     page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Host].model_validate(page, from_attributes=True)
 

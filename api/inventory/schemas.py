@@ -93,6 +93,7 @@ class Host(_Entry):
 
     target_id: UUID
     value: str
+    network_id: UUID | None = Field(description="The internal network, if the host is in one.")
     is_primary: bool
     enabled: bool
     records: dict[str, object]
@@ -293,7 +294,9 @@ class EntryFilters(ScopeParams):
     port: Annotated[list[Annotated[int, Field(ge=1, le=65_535)]], _COMMAS] = Field(
         [], max_length=100, description="Filter by port. May be repeated."
     )
-    search: SearchText | None = Field(None, description="Part of a host, address, URL, name or banner.")
+    search: SearchText | None = Field(
+        None, description="An address or CIDR range, or part of a host, URL, name or banner."
+    )
     product: SearchText | None = Field(None, description="Part of the service's product or `Server` header.")
     technology: SearchText | None = Field(None, description="Part of a technology's name and version.")
     title: SearchText | None = Field(None, description="Part of the service's page title.")

@@ -34,6 +34,44 @@ COMMENT ON COLUMN assets.run_id IS 'The run that discovered it.';
 COMMENT ON COLUMN assets.missed IS 'Consecutive complete scans that covered but did not find it.';
 CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
 CREATE INDEX assets_target ON assets (target_id);
+CREATE INDEX assets_gone ON assets (workspace_id, gone_at) WHERE gone_at IS NOT NULL;
+
+-- `assets.addresses` as rows, because no index on an array serves a range or works under row-level security.
+CREATE TABLE asset_addresses (
+  workspace_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  address inet NOT NULL,
+  moved_at timestamptz,
+  PRIMARY KEY (asset_id, address),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON COLUMN asset_addresses.moved_at IS 'When the name got this address, if it had others before.';
+CREATE INDEX asset_addresses_by_address ON asset_addresses (workspace_id, address, asset_id);
+CREATE INDEX asset_addresses_moved ON asset_addresses (workspace_id, moved_at) WHERE moved_at IS NOT NULL;
+
+CREATE FUNCTION runlane_insert_addresses() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO asset_addresses (workspace_id, asset_id, address)
+  SELECT DISTINCT workspace_id, id,
+    unnest(CASE WHEN pg_input_is_valid(value, 'inet') THEN ARRAY[value::inet] ELSE addresses END)
+  FROM new_rows;
+  RETURN NULL;
+END $$;
+CREATE TRIGGER insert_addresses AFTER INSERT ON assets REFERENCING NEW TABLE AS new_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_insert_addresses();
+
+-- Sequential scans are off because a cached plan outlives the time when the table was small.
+CREATE FUNCTION runlane_update_addresses() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM asset_addresses WHERE asset_id = NEW.id AND address <> ALL (NEW.addresses);
+  INSERT INTO asset_addresses (workspace_id, asset_id, address, moved_at)
+  SELECT NEW.workspace_id, NEW.id, unnest(NEW.addresses), CASE WHEN OLD.addresses <> '{}' THEN NEW.last_seen END
+  ON CONFLICT DO NOTHING;
+  RETURN NULL;
+END $$ SET enable_seqscan = off SET jit = off;
+CREATE TRIGGER update_addresses AFTER UPDATE OF addresses ON assets FOR EACH ROW
+  WHEN (NEW.addresses <> OLD.addresses AND NOT pg_input_is_valid(NEW.value, 'inet'))
+  EXECUTE FUNCTION runlane_update_addresses();
 
 CREATE TABLE asset_origins (
   workspace_id uuid NOT NULL,
@@ -163,6 +201,7 @@ CREATE TABLE asset_services (
 COMMENT ON COLUMN asset_services.web_seen_at IS 'Last HTTP response; NULL if there never was one.';
 CREATE INDEX asset_services_by_expiry ON asset_services (workspace_id, tls_not_after, id)
   WHERE tls_not_after IS NOT NULL;
+CREATE INDEX asset_services_closed ON asset_services (workspace_id, closed_at) WHERE closed_at IS NOT NULL;
 
 CREATE TABLE urls (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -291,3 +330,4 @@ CREATE TABLE screenshots (
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
 );
 CREATE INDEX screenshots_list ON screenshots (workspace_id, id);
+CREATE INDEX screenshots_service ON screenshots (service_id, observed_at);

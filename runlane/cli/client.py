@@ -17,6 +17,7 @@ from uuid import UUID
 from runlane.cli.errors import Cause, CommandError, ExitCode, exit_code_of_status
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
+from runlane.core.hosts import parse_range
 from runlane.core.names import CONSOLE_PATH
 from runlane_sdk import rest
 from runlane_sdk.errors import ApiError, NotConfigured
@@ -139,7 +140,10 @@ class ApiClient(RestClient):
         """Return the ID of the host given as a host name, address, ID, ID suffix or `@last`."""
         if "." not in text and ":" not in text:
             return self.resolve("/v1/hosts", text)
-        ids = [str(row["id"]) for row in self.items("/v1/hosts", {"host": text, "gone": "true"}, limit=5)]
+        address = parse_range(text)
+        rows = self.items("/v1/hosts", {"host": text, "gone": "true"}, limit=None if address else 5)
+        # An address also lists the names that resolve to it, which must not be deleted or scanned instead.
+        ids = [str(row["id"]) for row in rows if parse_range(str(row["value"])) == address]
         if not ids:
             raise _not_found("hosts", text, Cause())
         if len(ids) > 1:

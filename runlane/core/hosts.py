@@ -2,6 +2,7 @@
 
 import re
 from functools import lru_cache
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 import idna
@@ -53,6 +54,17 @@ def normalize_host(text: str) -> str:
         return normalize_name(text, underscores=True)
     mapped = address.version == 6 and address.ipv4_mapped is not None
     return str(unwrap(address) if mapped else address)
+
+
+def parse_range(text: str) -> IPv4Network | IPv6Network | None:
+    """Parse an address or a CIDR range, whose host bits are ignored. Return None for any other text."""
+    host, slash, length = text.strip().partition("/")
+    if parse_address(host.removeprefix("[").removesuffix("]")) is None:
+        return None
+    try:
+        return ip_network(normalize_host(host) + slash + length, strict=False)
+    except ValueError:
+        return None
 
 
 def is_under(name: str, zone: str) -> bool:

@@ -17,6 +17,7 @@ MIN_PAGES: Final = 8
 
 _TABLES: Final = (
     "assets", "ports", "asset_services", "technologies", "urls", "vulnerabilities", "run_observations",
+    "asset_addresses",
 )  # fmt: skip
 """The tables that merges read. The system role has the MAINTAIN privilege on them."""
 

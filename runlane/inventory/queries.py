@@ -6,7 +6,7 @@ from datetime import date, datetime
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true
+from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true, tuple_
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Text
 
@@ -20,6 +20,7 @@ from runlane.db.tables import (
     assets,
     http_responses,
     members,
+    ports,
     run_observations,
     screenshots,
     targets,
@@ -29,12 +30,17 @@ from runlane.db.tables import (
     vulnerabilities,
 )
 from runlane.db.tables.inventory import OPEN_RISK
-from runlane.inventory.scopes import Scope, resolve_scope
-from runlane.inventory.targets.selection import hosts_in
+from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
+from runlane.inventory.targets.selection import hosts_in, in_ranges
 from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
 from runlane.scanning.tools.records import RecordSeverity
 
-_HOST: Final = case((assets.c.value.contains(":"), "[" + assets.c.value + "]"), else_=assets.c.value)
+
+def _bracket(host: ColumnElement[str]) -> ColumnElement[str]:
+    return case((host.contains(":"), "[" + host + "]"), else_=host)
+
+
+_HOST: Final = _bracket(assets.c.value)
 _LOCATION: Final = func.coalesce(
     vulnerabilities.c.url, _HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
 )
@@ -103,8 +109,11 @@ class InventoryFilter:
     overdue: bool | None = None
     since: datetime | None = None
     """The earliest time at which a finding was first seen."""
-    search: str | None = None
-    """A case-insensitive part of the host name or of the entry's text. See `_matches_search`."""
+    search: str | ListScope | None = None
+    """A case-insensitive part of the host name or of the entry's text. See `_matches_search`.
+
+    `resolve_filter` turns a known address or range into a scope. An unknown one may be a version.
+    """
 
     @property
     def names(self) -> set[str]:
@@ -130,6 +139,7 @@ class _EntryRow:
 @dataclass(frozen=True, slots=True)
 class AssetRow(_EntryRow):
     value: str
+    network_id: UUID | None
     is_primary: bool
     enabled: bool
     records: dict[str, list[str]]
@@ -261,13 +271,29 @@ class StoredScreenshot:
 async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[AssetRow]:
-    filters = await resolve_filter(conn, workspace_id, filters)
+    """List hosts. The order `risk` is that of each host's riskiest open finding, and omits those without."""
+    statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    v = vulnerabilities.c
+    findings = select_findings(
+        workspace_id, InventoryFilter(status=OPEN_STATUSES), v.risk, v.id, assets.c.id.label("host_id")
+    )
+    worst, other = findings.subquery(), findings.subquery()
+    if (page.sort or "").endswith("risk"):
+        riskier = select(other.c.id).where(
+            other.c.host_id == worst.c.host_id,
+            tuple_(*other.c["risk", "id"]) > tuple_(*worst.c["risk", "id"]),
+        )
+        statement = statement.join(worst, worst.c.host_id == assets.c.id).where(~riskier.offset(0).exists())
+    orders = {**ASSET_ORDERS, "risk": (worst.c.risk, worst.c.id)}
+    return await fetch_page(conn, statement, orders, page, AssetRow)
+
+
+def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:
+    """Select the columns of `AssetRow` of the hosts that match a resolved filter."""
     statement = select(*query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY)).where(
         *_conditions(assets, workspace_id, filters)
     )
-    if not filters.include_gone:
-        statement = statement.where(assets.c.gone_at.is_(None))
-    return await fetch_page(conn, statement, ASSET_ORDERS, page, AssetRow)
+    return statement if filters.include_gone else statement.where(assets.c.gone_at.is_(None))
 
 
 async def list_services(
@@ -369,7 +395,9 @@ async def resolve_filter(conn: Connection, workspace_id: UUID, filters: Inventor
     if filters.assignee and filters.assignee != UNASSIGNED:
         found = await query.fetch_value(conn, _select_member(workspace_id, filters.assignee))
         require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
-    return replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
+    if isinstance(filters.search, str) and await find_used_ranges(conn, workspace_id, [filters.search]):
+        filters = replace(filters, search=ListScope(hosts=[filters.search]))
+    return replace(filters, scope=await resolve_list_scope(conn, workspace_id, filters.scope))
 
 
 def _select_member(workspace_id: UUID, subject: str) -> Statement:
@@ -451,10 +479,13 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     deleted = select(targets.c.id).where(
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
-    conditions = [hosts_in(workspace_id, filters.scope)]
+    at_address = [_listens_in] if table is asset_services or table is screenshots else []
+    conditions = [hosts_in(workspace_id, filters.scope, *at_address)]
     if filters.asset_id is not None:
         conditions.append(assets.c.id == filters.asset_id)
-    if filters.search is not None:
+    if isinstance(filters.search, ListScope):
+        conditions.append(hosts_in(workspace_id, filters.search, *at_address))
+    elif filters.search is not None:
         conditions.append(_matches_search(table, filters.search))
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
@@ -468,13 +499,25 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     ]
 
 
+def _listens_in(ranges: Sequence[str]) -> query.Condition:
+    """Match the services in these ranges, and not those on their host's other addresses."""
+    services = asset_services.c
+    found = select(ports.c.id).where(
+        *(ports.c[name] == services[name] for name in ("workspace_id", "asset_id", "port", "protocol")),
+        in_ranges(ports.c.address, ranges),
+        ports.c.closed_at.is_(None) | services.closed_at.is_not(None),
+    )
+    return services.address.is_(None) | in_ranges(services.address, ranges) | found.offset(0).exists()
+
+
 def _matches_search(table: FromClause, text: str) -> query.Condition:
     """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
     searched = (column for column in table.c if column.name in _SEARCHED)
     match = _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), text)
     if table is asset_services:
-        endpoint = _HOST + ":" + cast(table.c.port, Text)
-        details = func.concat_ws(" ", endpoint, *table.c["service", "product", "version"], type_=Text)
+        hosts = _HOST, _bracket(func.host(table.c.address, type_=Text))
+        endpoints = (host + ":" + cast(table.c.port, Text) for host in hosts)
+        details = func.concat_ws(" ", *endpoints, *table.c["service", "product", "version"], type_=Text)
         uses = _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, text))
         return match | _contains(details, text) | uses.exists()
     if table is assets:

@@ -16,21 +16,16 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.hosts import normalize_host, normalize_name
+from runlane.core.hosts import normalize_host, normalize_name, parse_range
 from runlane.core.names import is_uuid
 from runlane.db.connection import Connection
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
 __all__ = [
-    "Scope",
-    "is_pattern",
-    "name_scope",
-    "normalize_hosts",
-    "require_unprotected",
-    "resolve_scope",
-    "suggesting",
-]
+    "ListScope", "Scope", "find_used_ranges", "is_pattern", "name_scope", "normalize_hosts",
+    "require_unprotected", "resolve_list_scope", "resolve_scope", "suggesting",
+]  # fmt: skip
 
 MAX_PATTERNS: Final = 20
 """Wildcards and ranges per scope. Each is compared with every host."""
@@ -58,9 +53,13 @@ SELECT EXISTS (SELECT FROM ({_NAMES["target"]}) t WHERE runlane_is_listed($2, na
     OR EXISTS (SELECT FROM ({_NAMES["host"]}) a WHERE runlane_is_listed($2, name))
 """
 
-_IS_ADDRESS_OF_HOST: Final = """
-SELECT entry FROM unnest($2::text[]) entry WHERE CASE WHEN pg_input_is_valid(entry, 'inet') THEN EXISTS (
-  SELECT FROM assets WHERE workspace_id = $1 AND deleted_at IS NULL AND entry::inet >>= ANY (addresses)) END
+# Unlike `<<=`, comparisons are leakproof, so they can use the index under row-level security.
+_USED_RANGES: Final = """
+SELECT entry FROM unnest($2::text[], $3::inet[], $4::inet[]) AS r (entry, first, last), LATERAL (
+  SELECT FROM asset_addresses d
+  WHERE workspace_id = $1 AND address BETWEEN first AND last
+    AND (SELECT deleted_at IS NULL FROM assets WHERE workspace_id = $1 AND id = d.asset_id)
+  ORDER BY address LIMIT 1) used
 """
 
 # An ID stands in for a name that is ambiguous, or that a comma-separated form field would split.
@@ -95,6 +94,13 @@ def suggesting(*, targets: bool, hosts: bool) -> Iterator[None]:
         _suggested_kinds.reset(token)
 
 
+class ListScope(Scope):
+    """A resolved scope whose addresses and ranges also select the names that resolve there.
+
+    Only lists and reports use it. A run must not follow such a name to its other addresses.
+    """
+
+
 async def require_unprotected(conn: Connection, workspace_id: UUID, kind: str, key: UUID) -> None:
     """Raise `<kind>.in_use` if deleting a `target` or `project` would lift a restriction on scanning."""
     if policy := await conn.fetchval(_PROTECTING_POLICY, workspace_id, f"{kind}s", str(key)):
@@ -122,6 +128,23 @@ async def resolve_scope(
         raise await _not_found(conn, workspace_id, "tag", unknown[0])
     projects = await _find_ids(conn, workspace_id, "project", scope.projects)
     return Scope(targets=targets, hosts=hosts, tags=tags, projects=projects)
+
+
+async def resolve_list_scope(conn: Connection, workspace_id: UUID, scope: Scope) -> Scope:
+    """Like `resolve_scope` with `discovered`, but accept the addresses of names. See `ListScope`."""
+    hosts = normalize_hosts(scope.hosts)
+    _check_patterns(hosts)
+    used = await find_used_ranges(conn, workspace_id, hosts)
+    others = scope.model_copy(update={"hosts": [host for host in hosts if host not in used]})
+    resolved = await resolve_scope(conn, workspace_id, others, discovered=True)
+    return ListScope(**dict(resolved) | {"hosts": hosts}) if any(map(parse_range, hosts)) else resolved
+
+
+async def find_used_ranges(conn: Connection, workspace_id: UUID, texts: Iterable[str]) -> set[str]:
+    """Return those of `texts` that are the address of a host, or a range that contains one."""
+    ranges = [(text, found[0], found[-1]) for text in texts if (found := parse_range(text))]
+    rows = await conn.fetch(_USED_RANGES, workspace_id, *zip(*ranges, strict=True)) if ranges else ()
+    return {row["entry"] for row in rows}
 
 
 async def name_scope(conn: Connection, workspace_id: UUID, scope: Scope) -> Scope:
@@ -188,12 +211,16 @@ async def _find_unknown(conn: Connection, workspace_id: UUID, kind: str, names: 
     return sorted(set(names) - {row["name"] for row in known})
 
 
-async def _check_hosts(
-    conn: Connection, workspace_id: UUID, hosts: Sequence[str], *, discovered: bool
-) -> None:
+def _check_patterns(hosts: Sequence[str]) -> None:
     if (count := sum(map(is_pattern, hosts))) > MAX_PATTERNS:
         detail = f"A scope can have {MAX_PATTERNS} wildcards and ranges, not {count}. Use a project for more."
         raise Invalid(detail, code="scope.host", fields={"scope.hosts": detail})
+
+
+async def _check_hosts(
+    conn: Connection, workspace_id: UUID, hosts: Sequence[str], *, discovered: bool
+) -> None:
+    _check_patterns(hosts)
     unknown = []
     for host in await _find_unknown(conn, workspace_id, "host", hosts):
         first = host.removeprefix("*.").partition("/")[0]
@@ -203,7 +230,7 @@ async def _check_hosts(
         if not (is_pattern(host) and await conn.fetchval(_MATCHES_PATTERN, workspace_id, [host])):
             unknown.append(host)
     if unknown and not discovered:
-        addresses = {row["entry"] for row in await conn.fetch(_IS_ADDRESS_OF_HOST, workspace_id, unknown)}
+        addresses = await find_used_ranges(conn, workspace_id, unknown)
         unknown = [host for host in unknown if host not in addresses]
     if unknown:
         raise await _not_found(conn, workspace_id, "host", unknown[0])

@@ -1,9 +1,10 @@
 """Console pages for the discovered hosts, services, URLs and screenshots."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from fastapi import Response
@@ -16,6 +17,7 @@ from api.console.components import (
     Facts,
     Filters,
     Gallery,
+    Image,
     Lines,
     Link,
     Notice,
@@ -26,6 +28,7 @@ from api.console.components import (
     Text,
     Thumbnail,
     View,
+    link_addresses,
     run_tabs,
 )
 from api.console.filters import add_counts, get_filters
@@ -33,14 +36,18 @@ from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.rescans import rescan_outcome
+from api.console.pages.scope import load_networks
 from api.console.pages.targets import link_targets
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import EntryQuery, FindingQuery, Host, InventoryQuery, Screenshot, Service
 from api.schemas import ReasonRequest, ScopeParams
-from runlane.core.hosts import format_endpoint
+from runlane.core.errors import NotFound
+from runlane.core.hosts import format_endpoint, parse_range
 from runlane.db.crud import require_found
-from runlane.inventory import counts, queries
+from runlane.db.pagination import MAX_LIMIT
+from runlane.inventory import counts, queries, surface
+from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
@@ -67,7 +74,14 @@ def _product(service: Service) -> str | None:
     return f"{service.product} {service.version or ''}".strip() if service.product else service.server
 
 
-_PRESENCE: Final = Column("Status", lambda entry: _presence(entry.gone_at, entry.stale_at), "xs")
+def _status_columns(context: Context, rows: Sequence[Any], status: Callable[[Any], Status]) -> list[Column]:
+    """Return a column for the rows that are not simply present, or none if all are."""
+    if context.is_export:
+        return [Column("Status", status)]
+    column = Column("Status", lambda row: None if status(row).value == "seen" else status(row), "xs")
+    return [column] if any(map(column.cell, rows)) else []
+
+
 _SEEN: Final = (
     Column("First seen", "first_seen", "xs", sort="created_at"),
     Column("Last seen", "last_seen", "xs"),
@@ -106,40 +120,79 @@ async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Col
             [Link(str(port), f"/inventory/services?host_id={host.id}&port={port}") for port in ports[host.id]]
         )
 
+    def describe_status(host: Host) -> Status:
+        return Status("excluded") if host.id in excluded else _presence(host.gone_at, host.stale_at)
+
+    has_networks = context.can(Scope.TARGETS_READ) and any(host.network_id for host in hosts)
+    networks = await load_networks(context) if has_networks else {}
     return [
         Column(
             "Host",
-            lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), row.addresses),
+            lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses)),
             sort="value",
         ),
         Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"), "m"
+            "Open findings",
+            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"),
+            "m",
+            sort="risk",
         ),
         Column("Ports", link_ports),
-        Column("Status", lambda row: Status("excluded") if row.id in excluded else _PRESENCE.cell(row), "xs"),
+        *([Column("Network", lambda row: networks.get(str(row.network_id)), "s")] if networks else []),
+        *_status_columns(context, hosts, describe_status),
         *_SEEN,
     ]
 
 
-async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
-    findings = await counts.count_open(
-        context.access.conn, context.access.workspace_id, [each.host_id for each in services]
-    )
+def describe_service(service: Service) -> Lines:
+    banner = None if service.product else omit_binary(service.banner)
+    protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
+    return Lines(_SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or banner))))
 
-    def describe_response(service: Service) -> Lines:
-        banner = None if service.product else omit_binary(service.banner)
-        protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
-        return Lines(_SERVICE.cell(service), " · ".join(filter(None, (protocol, service.title or banner))))
+
+async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
+    scope = context.access.conn, context.access.workspace_id
+    findings = await counts.count_open(*scope, [each.host_id for each in services])
+    listeners = await surface.get_listeners(*scope, [each.id for each in services])
+    pictures = {
+        key: f"/screenshots/{each.screenshot_id}" for key, each in listeners.items() if each.screenshot_id
+    }
+
+    def show_picture(service: Service) -> Image | None:
+        path = pictures.get(service.id)
+        return Image(path, f"Screenshot of {_endpoint(service)}") if path else None
 
     return [
-        Column("Service", describe_response),
-        Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}"), "m"
-        ),
+        Column("Service", describe_service),
+        *([Column("Screenshot", show_picture, "xs")] if pictures and not context.is_export else []),
+        Column("Address", lambda row: _link_listener(row, listeners), "s"),
         Column("Software", _link_software),
-        Column("Status", lambda row: _presence(row.closed_at, row.stale_at), "xs"),
+        Column("Certificate", _summarize_certificate, "s"),
+        Column(
+            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}"), "s"
+        ),
+        *_status_columns(context, services, lambda row: _presence(row.closed_at, row.stale_at)),
         _SEEN[0],
     ]
+
+
+def _link_listener(service: Service, listeners: Mapping[UUID, surface.Listener]) -> object:
+    """Link to a service's addresses. One that its host no longer has may have no page."""
+    addresses = listeners[service.id].addresses if service.id in listeners else []
+    first, *others = link_addresses(addresses) or [service.address]
+    return Lines(first, others) if first else None
+
+
+def _summarize_certificate(service: Service) -> Lines | None:
+    if not (service.tls and service.tls.get("not_after")):
+        return None
+    status = rate_certificate(service)
+    expiry = f"Until {get_expiry(service):%Y-%m-%d}" if status.tone == "good" else status
+    return Lines(expiry, _issuer(service.tls))
+
+
+def _issuer(tls: Mapping[str, object]) -> object:
+    return "Self-signed" if tls.get("self_signed") else tls.get("issuer_cn")
 
 
 def _link_software(service: Service) -> Chips:
@@ -175,8 +228,12 @@ async def _list_view(
 
 @page("/inventory", Scope.INVENTORY_READ, "Hosts")
 async def list_hosts(context: Context) -> View:
-    found = await rest.list_hosts(context.access, context.query(InventoryQuery))
+    query = context.query(InventoryQuery)
+    found = await rest.list_hosts(context.access, query)
     table = Table(found.items, await load_host_columns(context, found.items), empty=_EMPTY)
+    if (query.sort or "").endswith("risk"):
+        note = "In the order of each host's riskiest finding. Hosts without one are not listed."
+        table = replace(table, title="Hosts with open findings", note=note, empty="None is known.")
     return await _list_view(context, table, found.next, "host_id")
 
 
@@ -193,9 +250,7 @@ async def list_certificates(context: Context) -> View:
     columns = [
         *CERTIFICATE_COLUMNS,
         Column("Subject", lambda row: Lines(row.tls.get("subject_cn"), row.tls.get("san"))),
-        Column(
-            "Issuer", lambda row: "Self-signed" if row.tls.get("self_signed") else row.tls.get("issuer_cn")
-        ),
+        Column("Issuer", lambda row: _issuer(row.tls)),
     ]
     return await _list_view(
         context, Table(found.items, columns, empty="No TLS certificate has been found."), found.next
@@ -206,7 +261,7 @@ async def list_certificates(context: Context) -> View:
 async def list_urls(context: Context) -> View:
     found = await rest.list_urls(context.access, context.query(InventoryQuery))
     columns = [
-        _PRESENCE,
+        *_status_columns(context, found.items, lambda row: _presence(row.gone_at, row.stale_at)),
         Column("URL", "url"),
         Column("HTTP status", "status", "xs"),
         Column("Content type", "content_type", "s"),
@@ -222,7 +277,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
     target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, host_id)
     facts = {
-        "Addresses": host.addresses,
+        "Addresses": link_addresses(host.addresses),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
         "First seen": host.first_seen,
@@ -247,6 +302,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         *await rescan_outcome(context, host_id),
         findings,
         table,
+        await _load_names(context, host.value, host) if parse_range(host.value) else None,
         Facts(facts),
         gallery,
     ]
@@ -254,7 +310,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         host.value,
         blocks,
         badges=[
-            Status("excluded") if is_excluded else _PRESENCE.cell(host),
+            Status("excluded") if is_excluded else _presence(host.gone_at, host.stale_at),
             severities.counts and severities,
         ],
         actions=[
@@ -263,6 +319,53 @@ async def show_host(context: Context, host_id: UUID) -> View:
             f"/report?host_id={host_id}",
             f"/inventory/hosts/{host_id}/rescan",
         ],
+    )
+
+
+@page("/inventory/addresses/{address:str}", Scope.INVENTORY_READ)
+async def show_address(context: Context, address: str) -> View:
+    parsed = parse_range(address)
+    if not (parsed and await find_used_ranges(context.access.conn, context.access.workspace_id, [address])):
+        raise NotFound(f"No host has the address {address[:64]!r} now. Search the inventory for a name.")
+    address = str(parsed[0])
+    query = validate(InventoryQuery, {"host": [address], "limit": MAX_LIMIT})
+    found = await rest.list_services(context.access, query)
+    by_port: dict[tuple[int, str], list[Service]] = {}
+    for service in sorted(found.items, key=lambda each: (each.port, each.protocol, each.id)):
+        by_port.setdefault((service.port, service.protocol), []).append(service)
+
+    def link_others(service: Service) -> Link | None:
+        others = len(by_port[service.port, service.protocol]) - 1
+        path = with_query("/inventory/services", host=address, port=service.port)
+        return Link(f"{others}{'+' if found.next else ''} more", path) if others else None
+
+    shown = [services[0] for services in by_port.values()]
+    columns = await load_service_columns(context, shown)
+    table = Table(
+        shown,
+        [Column("Other names", link_others, "xs") if each.label == "Address" else each for each in columns],
+        title="Services",
+        note=f"The ports of the newest {MAX_LIMIT} services." if found.next else "",
+        empty="No open ports found.",
+        more=Link("All services", with_query("/inventory/services", host=address)),
+    )
+    findings, gallery = await _load_related(context, host=[address])
+    blocks = [await _load_names(context, address), table, findings, gallery]
+    return View(address, blocks, actions=[with_query("/report", host=address)])
+
+
+async def _load_names(context: Context, address: str, own: Host | None = None) -> Table:
+    """List the hosts with an address. On the page of the address's `own` host, list its network's names."""
+    query = validate(InventoryQuery, {"host": [address], "limit": 20, "gone": own is not None})
+    found = await rest.list_hosts(context.access, query)
+    hosts = [each for each in found.items if not own or (each != own and each.network_id == own.network_id)]
+    hosts.sort(key=lambda each: each.value)
+    return Table(
+        hosts,
+        await load_host_columns(context, hosts),
+        title="Names at this address" if own else "Hosts at this address",
+        note="The newest 20." if found.next else "",
+        more=Link("All hosts", with_query("/inventory", host=address)),
     )
 
 
@@ -292,10 +395,11 @@ async def _get_host(context: Context, host_id: UUID) -> Host:
 async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
     response = service.response
+    listeners = await surface.get_listeners(context.access.conn, context.access.workspace_id, [service_id])
     findings, gallery = await _load_related(context, host_id=service.host_id, port=[service.port])
     facts = {
         "Host": Link(service.host, f"/inventory/hosts/{service.host_id}"),
-        "Address": service.address,
+        "Address": _link_listener(service, listeners),
         "Protocol": service.scheme or service.service,
         "Product": _product(service),
         "CPE": service.cpe,

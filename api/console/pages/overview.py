@@ -18,6 +18,7 @@ from api.console.components import (
     Status,
     Table,
     View,
+    link_addresses,
 )
 from api.console.formatting import plural, with_query
 from api.console.forms import validate
@@ -25,6 +26,7 @@ from api.console.pages.inventory import (
     CERTIFICATE_COLUMNS,
     EXPIRY_WARNING_DAYS,
     CertificateQuery,
+    describe_service,
     rate_certificate,
 )
 from api.console.pages.runs import load_run_columns
@@ -35,7 +37,7 @@ from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.integrations.routes import list_integrations
 from api.inventory.routes import list_findings, list_services
-from api.inventory.schemas import FindingQuery
+from api.inventory.schemas import FindingQuery, InventoryQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
@@ -44,12 +46,13 @@ from api.statistics.schemas import StatisticQuery
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
-from runlane.inventory import counts
+from runlane.inventory import counts, surface
 from runlane.workspaces.api_keys import Scope
 
 TREND_DAYS: Final = 30
 _MAX_COUNTED: Final = 100
 _ROWS: Final = 5
+_NONE_NEW: Final = "None in the last 7 days."
 _FINDING_COLUMNS: Final = (
     Column("Severity", lambda row: Severity(row.severity), "xs"),
     Column("Finding", lambda row: Lines(Link(row.name, f"/findings/{row.id}"), row.location)),
@@ -62,13 +65,14 @@ async def show_overview(context: Context) -> View:
     if context.can(Scope.INVENTORY_READ):
         summary = await get_workspace_summary(context.access)
         if summary.targets:
-            new = await _load_findings(context, "New findings", "None in the last 7 days.", since="7d")
+            new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
             overdue = await _load_findings(
                 context, "Overdue findings", "Nothing is past its due date.", overdue="true"
             )
             blocks += [
                 summarize(summary),
                 Row([await _load_worst_hosts(context), new]),
+                await _load_new_surface(context),
                 Row([await _load_certificates(context), overdue]),
                 await _load_trends(context),
             ]
@@ -105,7 +109,7 @@ async def _load_worst_hosts(context: Context) -> Table:
         columns,
         title="Worst hosts",
         empty="No open findings are known. Possible exposures are not counted.",
-        more=Link("All hosts", "/inventory"),
+        more=Link("Hosts by risk", "/inventory?sort=-risk"),
     )
 
 
@@ -113,6 +117,35 @@ async def _load_findings(context: Context, title: str, empty: str, **filters: st
     found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": _ROWS}))
     more = Link(f"All {title.lower()}", with_query("/findings", **filters))
     return Table(found.items, _FINDING_COLUMNS, title=title, empty=empty, more=more)
+
+
+async def _load_new_surface(context: Context) -> Row:
+    access, since = context.access, datetime.now(UTC) - timedelta(days=7)
+    hosts = await surface.list_new_hosts(access.conn, access.workspace_id, _ROWS)
+    services = await list_services(access, validate(InventoryQuery, {"limit": _ROWS}))
+    first_seen = Column("First seen", "first_seen", "xs")
+    host = Column(
+        "Host",
+        lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses)),
+    )
+    return Row(
+        [
+            Table(
+                [row for row in hosts if row.first_seen >= since],
+                [host, first_seen],
+                title="New hosts",
+                empty=_NONE_NEW,
+                more=Link("All hosts", "/inventory"),
+            ),
+            Table(
+                [row for row in services.items if row.first_seen >= since],
+                [Column("Service", describe_service), first_seen],
+                title="New ports",
+                empty=_NONE_NEW,
+                more=Link("All services", "/inventory/services"),
+            ),
+        ]
+    )
 
 
 async def _load_certificates(context: Context) -> Table:

@@ -63,7 +63,7 @@ async def search(context: Context) -> View:
             shown = await columns(context, found.items) if callable(columns) else columns
             tables += [Table(found.items, shown, title=title, more=more)] if found.items else []
     hint = Notice(
-        f"{'Nothing matches. ' if text else ''}Try a host, address, port, product, finding or CVE ID."
+        f"{'Nothing matches. ' if text else ''}Try a host, address, range, port, product, finding or CVE ID."
     )
     # A search can read whole tables, which is too costly to repeat on every event.
     return View(

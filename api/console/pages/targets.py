@@ -5,6 +5,7 @@ from uuid import UUID
 
 from api.console.components import (
     SEVERITIES,
+    Block,
     Chips,
     Column,
     Facts,
@@ -24,6 +25,7 @@ from api.console.filters import add_counts
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form
 from api.console.pages.scope import load_network_field, load_networks
+from api.console.pages.surface import load_surface
 from api.console.routing import Context, action, page
 from api.statistics.routes import get_target_summary
 from api.statistics.schemas import TargetSummary, WorkspaceSummary
@@ -127,10 +129,11 @@ async def show_target(context: Context, target_id: UUID) -> View:
         "Internal network": (await load_networks(context)).get(str(target.network_id)),
         "Added": target.created_at,
     }
-    stats = None
+    blocks: list[Block | None] = []
     if context.can(Scope.INVENTORY_READ):
         summary = await get_target_summary(context.access, target_id)
-        stats, run = summarize(summary, target_id), summary.last_run
+        run = summary.last_run
+        blocks = [summarize(summary, target_id), *await load_surface(context, target, run and run.run_id)]
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
     actions = [
@@ -139,7 +142,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
         f"/report?target={target_id}",
         _scan_path(target),
     ]
-    return View(target.value, [stats, Facts(facts)], actions=actions)
+    return View(target.value, [*blocks, Facts(facts)], actions=actions)
 
 
 @action("/targets/new", Scope.TARGETS_WRITE, "Add targets", "primary")

@@ -63,7 +63,10 @@ _FILTERS: Final[dict[str, object]] = {
     "check": Annotated[str | None, typer.Option(help="Filter by check ID.")],
     "cve": Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
     "group": Annotated[str | None, typer.Option(help="Filter by a group from `finding groups`.")],
-    "search": Annotated[str | None, typer.Option(help="Filter by part of a host, URL, name or CVE ID.")],
+    "search": Annotated[
+        str | None,
+        typer.Option(help="Filter by an address or range, or part of a host, URL, name or CVE ID."),
+    ],
 }
 _GROUPS: Final = (
     Column("SEVERITY", "severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),

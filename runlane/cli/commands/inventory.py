@@ -24,6 +24,7 @@ from runlane.cli.output import (
     write_new_file,
 )
 from runlane.cli.reports import SERVICE_COLUMNS
+from runlane.core.hosts import parse_range
 
 Run = Annotated[
     str | None, typer.Option("--run", help="Show only entries that this run found (ID, ID suffix or @last).")
@@ -33,6 +34,10 @@ Ports = Annotated[
 ]
 Product = Annotated[str | None, typer.Option("--product", help="Filter by part of the product and version.")]
 Technology = Annotated[str | None, typer.Option("--technology", help="Filter by part of a web technology.")]
+Search = Annotated[
+    str | None,
+    typer.Option("--search", help="Filter by an address or range, or part of a host or its details."),
+]
 Title = Annotated[str | None, typer.Option("--title", help="Filter by part of the page title.")]
 
 
@@ -52,7 +57,10 @@ _LISTS: Final = {
     "service": _List(
         "/v1/services",
         "List open ports and their services.",
-        (*SERVICE_COLUMNS, Column("STATUS", "status"), Column("BANNER", "banner")),
+        (
+            *SERVICE_COLUMNS, Column("ADDRESS", "address"), Column("STATUS", "status"),
+            Column("BANNER", "banner"),
+        ),
     ),
     "screenshot": _List(
         "/v1/screenshots",
@@ -108,19 +116,28 @@ def delete_host(
 
 
 def show_host(host: HostRef, as_json: JsonFlag = False) -> None:
-    """Show a host with its open ports and open findings."""
+    """Show a host with its open ports and open findings. An address includes the names that resolve to it."""
+    address = None if "/" in host else parse_range(host)
     with open_client() as client:
-        scope = {"host_id": client.resolve_host(host)}
-        found = next(client.items("/v1/hosts", scope | {"gone": "true"}), None)
-        if found is None:
+        scope = {"host": host} if address else {"host_id": client.resolve_host(host)}
+        hosts = list(client.items("/v1/hosts", scope | {"gone": "true"}))
+        if not hosts:
             raise CommandError(f"Host {host!r} not found.", ExitCode.NOT_FOUND, hint="runlane host list")
         services = list(client.items("/v1/services", scope | {"sort": "port"}))
         findings = list(client.items("/v1/findings", scope))
+    found, path = hosts[0], f"/inventory/hosts/{hosts[0]['id']}"
+    if address:
+        own = [each for each in hosts if parse_range(str(each["value"]))]
+        names = sorted(str(each["value"]) for each in hosts if not parse_range(str(each["value"])))
+        found = (own[0] if len(own) == 1 else {"value": str(address[0])}) | {"names": names}
+        path = f"/inventory/addresses/{address[0]}"
     if as_json:
         print_json(found | {"services": services, "findings": findings})
         return
-    found["console"] = console_url(f"/inventory/hosts/{found['id']}")
-    print_details(found, ("id", "value", "addresses", "first_seen", "last_seen", "gone_at", "console"))
+    found["console"] = console_url(path)
+    print_details(
+        found, ("id", "value", "names", "addresses", "first_seen", "last_seen", "gone_at", "console")
+    )
     for rows, columns in ((services, SERVICE_COLUMNS), (findings, FINDING_COLUMNS)):
         if rows:
             print()
@@ -150,7 +167,8 @@ def _resolve_service(client: ApiClient, text: str) -> str:
     if not host:
         return client.resolve("/v1/services", text)
     query = {"host": host.strip("[]"), "port": port, "gone": "true", "sort": "-last_seen"}
-    ids = [str(row["id"]) for row in client.items("/v1/services", query)]
+    rows = list(client.items("/v1/services", query))
+    ids = [str(row["id"]) for row in [row for row in rows if row["host"] == query["host"]] or rows]
     if not ids:
         raise CommandError(
             f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane host service list"
@@ -201,12 +219,13 @@ def _command(resource: _List) -> Callable[..., None]:
         product: Product = None,
         technology: Technology = None,
         title: Title = None,
+        search: Search = None,
         limit: Limit = 50,
         sort: Sort = None,
         as_json: JsonFlag = False,
     ) -> None:
         query = scope_query(scope) | {"port": [str(each) for each in port or ()]}
-        texts = without_none(product=product, technology=technology, title=title)
+        texts = without_none(product=product, technology=technology, title=title, search=search)
         if run is not None:
             with open_client() as client:
                 texts["run"] = client.resolve("/v1/runs", run)

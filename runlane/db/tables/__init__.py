@@ -38,6 +38,7 @@ from runlane.db.tables.inboxes import (
     notifications,
 )
 from runlane.db.tables.inventory import (
+    asset_addresses,
     asset_origins,
     asset_services,
     assets,
@@ -130,7 +131,8 @@ from runlane.db.tables.work import (
 
 __all__ = [
     "advisories", "advisory_ranges",
-    "api_keys", "api_replicas", "asset_origins", "asset_services", "assets", "audit_archives", "audit_events",
+    "api_keys", "api_replicas", "asset_addresses",
+    "asset_origins", "asset_services", "assets", "audit_archives", "audit_events",
     "blackout_windows", "bus_state", "commands", "connectors", "daily_statistics",
     "dead_letters", "definition_versions", "deliveries", "delivery_attempts", "delivery_windows",
     "dispatches", "exclusions", "feeds",

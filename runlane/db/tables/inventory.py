@@ -45,6 +45,20 @@ assets = table(
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
     index("assets_target", "target_id"),
     index("assets_by_value", "workspace_id, value, id"),
+    index("assets_gone", "workspace_id, gone_at", where="gone_at IS NOT NULL"),
+)
+
+# A current address of a name, or the value of an asset that is an address. Triggers on `assets` write it.
+asset_addresses = table(
+    "asset_addresses",
+    required("workspace_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    required("address", INET),
+    nullable("moved_at", Timestamp),  # When the name got this address, if it had others before.
+    sa.PrimaryKeyConstraint("asset_id", "address"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("asset_addresses_by_address", "workspace_id, address, asset_id"),
+    index("asset_addresses_moved", "workspace_id, moved_at", where="moved_at IS NOT NULL"),
 )
 
 # One way in which an asset was found.
@@ -120,6 +134,7 @@ asset_services = table(
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "port", "protocol"),
     index("asset_services_by_expiry", "workspace_id, tls_not_after, id", where="tls_not_after IS NOT NULL"),
+    index("asset_services_closed", "workspace_id, closed_at", where="closed_at IS NOT NULL"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
 )
@@ -385,6 +400,7 @@ screenshots = table(
     required("width", sa.Integer),
     required("height", sa.Integer),
     required("observed_at", Timestamp),
+    index("screenshots_service", "service_id, observed_at"),
     index("screenshots_list", "workspace_id, id"),
     unique("object_key"),
     unique("run_id", "service_id", "job_id"),

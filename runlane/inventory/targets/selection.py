@@ -4,20 +4,21 @@
 When a run starts, they are looked up entirely in SQL, so even 100,000 targets are never loaded into memory.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, false, func, literal, or_, select, true
+from sqlalchemy import ColumnElement, FromClause, and_, false, func, literal, or_, select, true
 from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.core.addresses import parse_address
+from runlane.core.hosts import parse_range
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.query import Condition
-from runlane.db.tables import assets, project_assets, targets
-from runlane.inventory.scopes import Scope, is_pattern
+from runlane.db.tables import asset_addresses, assets, project_assets, targets
+from runlane.inventory.scopes import ListScope, Scope, is_pattern
 
 CIDR_SIZE: Final = (
     "1::bigint << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END - masklen(value::cidr))"
@@ -130,9 +131,20 @@ async def find_missing_targets(
     return [row["id"] for row in await conn.fetch(_MISSING, workspace_id, list(target_ids))]
 
 
-def hosts_in(workspace_id: UUID, scope: Scope) -> Condition:
-    """Build a condition on `assets` that equals `runlane_in_scope`, but can use indexes."""
-    matches = _is_listed(assets.c.value, scope.hosts)
+def hosts_in(
+    workspace_id: UUID, scope: Scope, *at_address: Callable[[Sequence[str]], Condition]
+) -> Condition:
+    """Build a condition on `assets` that equals `runlane_in_scope`, but can use indexes.
+
+    A `ListScope` also matches hosts by their addresses. Each of `at_address` builds a further condition on
+    those matches from the scope's addresses and ranges.
+    """
+    ranges = list(filter(parse_range, scope.hosts)) if isinstance(scope, ListScope) else []
+    matches = _is_listed(assets.c.value, [host for host in scope.hosts if host not in ranges])
+    if ranges:
+        found = select(asset_addresses.c.asset_id).filter_by(workspace_id=workspace_id)
+        has_address = assets.c.id.in_(found.where(in_ranges(asset_addresses.c.address, ranges)))
+        matches.append(and_(has_address, *(build(ranges) for build in at_address)))
     if len(scope.targets) == 1 and not scope.tags:
         matches.append(containment.of_target(UUID(scope.targets[0])))
     elif scope.targets or scope.tags:
@@ -150,11 +162,20 @@ def hosts_in(workspace_id: UUID, scope: Scope) -> Condition:
     return or_(*matches) if matches else true()
 
 
+def in_ranges(address: ColumnElement[Any], ranges: Sequence[str]) -> Condition:
+    """Build a condition for addresses and CIDR ranges that can use an index under row-level security."""
+    parsed = list(filter(None, map(parse_range, ranges)))
+    matches = [address.between(each[0], each[-1]) for each in parsed if each.num_addresses > 1]
+    if single := [each[0] for each in parsed if each.num_addresses == 1]:
+        matches.append(query.any_of(address, single) if single[1:] else address == single[0])
+    return or_(*matches)
+
+
 def targets_in(workspace_id: UUID, scope: Scope) -> Condition:
     """Build a condition on `targets` for those that a scope names or tags, or that have one of its hosts."""
     if not scope:
         return true()
-    hosts = Scope(hosts=scope.hosts, projects=scope.projects)
+    hosts = scope.model_copy(update={"targets": [], "tags": []})
     has_host = [has_host_in(workspace_id, hosts)] if hosts else []
     return or_(_is_named(targets, scope), *_is_listed(targets.c.value, scope.hosts), *has_host)
 

@@ -8,8 +8,8 @@ from typing import Final
 from uuid import UUID
 
 import asyncpg
-from sqlalchemy import select, update
-from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy import case, cast, select, update
+from sqlalchemy.dialects.postgresql import INET, insert
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -19,6 +19,7 @@ from runlane.bridge.events.payloads.inventory import TargetCreated
 from runlane.core import names
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
+from runlane.core.hosts import parse_range
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, locks, query
 from runlane.db.connection import Connection, Record
@@ -27,10 +28,10 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
-from runlane.inventory.scopes import Scope, require_unprotected, resolve_scope
+from runlane.inventory.scopes import ListScope, Scope, require_unprotected, resolve_list_scope, resolve_scope
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
-from runlane.inventory.targets.selection import targets_in
+from runlane.inventory.targets.selection import has_host_in, targets_in
 from runlane.scanning.tools.targets import (
     MAX_TAGS,
     FileFormat,
@@ -181,8 +182,12 @@ async def list_targets(
     if filters.value is not None:
         statement = statement.where(targets.c.value == filters.value)
     if filters.search is not None:
-        statement = statement.where(targets.c.value.icontains(filters.search, autoescape=True))
-    if scope := await resolve_scope(conn, workspace_id, filters.scope, discovered=True):
+        matches = targets.c.value.icontains(filters.search, autoescape=True)
+        if searched := parse_range(filters.search):
+            overlaps = case((targets.c.kind != "domain", cast(targets.c.value, INET).op("&&")(searched)))
+            matches = has_host_in(workspace_id, ListScope(hosts=[str(searched)])) | overlaps.is_(True)
+        statement = statement.where(matches)
+    if scope := await resolve_list_scope(conn, workspace_id, filters.scope):
         statement = statement.where(targets_in(workspace_id, scope))
     if filters.network is not None:
         network_id = await pin_network(conn, workspace_id, filters.network)

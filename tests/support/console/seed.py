@@ -167,7 +167,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     sequence = await pool.fetchval(
         "SELECT max(bus_seq) FROM audit_events WHERE workspace_id = $1", workspace_id
     )
-    return ids | {"sequence": str(sequence), "other_target_id": other_target}
+    return ids | {"sequence": str(sequence), "other_target_id": other_target, "address": "127.9.0.2"}
 
 
 async def run_lanes(api: ApiHarness) -> None:

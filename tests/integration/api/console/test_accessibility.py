@@ -24,6 +24,8 @@ SAMPLE_PAGES: Final = (
     "/findings",
     "/runs/{run_id}",
     "/inventory/services/{service_id}",
+    "/inventory/addresses/{address}",
+    "/targets/{target_id}",
     "/advisories/article?subject=DB-1",
     "/jobs/{pending_job_id}",
 )

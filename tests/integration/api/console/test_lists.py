@@ -28,12 +28,14 @@ async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
         ids["service_id"],
     )
     await api.pool.execute("UPDATE vulnerabilities SET due_on = '2020-01-01' WHERE severity = 'medium'")
-    worst, new, certificates, overdue = (
+    worst, new, hosts, ports, certificates, overdue = (
         [row.css("a")[0].text() for row in table.css("tr")]
         for table in select(await console.open("/"), ".row tbody")
     )
     assert worst == ["shop.acme.test", "ci.acme.test", "files.acme.test", "acme.test"]
     assert new[0].startswith("Environment file exposed")
+    assert sorted(hosts) == sorted(worst)
+    assert len(set(ports)) == 5
     assert certificates == ["shop.acme.test:443"]
     assert [name[:17] for name in overdue] == ["Directory listing"]
     assert text_of(await console.open(f"/runs/{ids['run_id']}"), ".notice").startswith(

@@ -1,0 +1,141 @@
+"""Queries for the shape of the inventory: a target's tree of hosts, where services listen, and changes."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal
+from uuid import UUID
+
+from sqlalchemy import ColumnElement, func, null, select
+
+from runlane.core.addresses import Address
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
+from runlane.db.tables import asset_addresses, asset_services, assets, targets
+from runlane.inventory.queries import AssetRow, InventoryFilter, resolve_filter, select_assets
+from runlane.inventory.scopes import Scope
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """A host's service, with where it listens and what it looks like."""
+
+    id: UUID
+    host_id: UUID
+    port: int
+    protocol: str
+    service: str | None
+    is_open: bool
+    addresses: list[Address]
+    """Those of the host's current addresses on which the port is open."""
+    screenshot_id: UUID | None
+    """The latest screenshot."""
+
+
+@dataclass(frozen=True, slots=True)
+class SurfaceChange:
+    change: Literal["new", "gone", "moved", "closed"]
+    at: datetime
+    id: UUID
+    """The ID of the service if `port` is set, or else that of the host."""
+    host: str
+    addresses: list[Address]
+    port: int | None
+    protocol: str | None
+
+
+_LISTENER: Final = """
+SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, coalesce(s.scheme, s.service) AS service,
+  s.closed_at IS NULL AS is_open,
+  ARRAY(SELECT address FROM asset_addresses d
+        WHERE d.workspace_id = $1 AND d.asset_id = s.asset_id AND (d.address = s.address OR EXISTS (
+          SELECT FROM ports p
+          WHERE (p.workspace_id, p.asset_id, p.address, p.port, p.protocol)
+                = ($1, s.asset_id, d.address, s.port, s.protocol) AND p.closed_at IS NULL OFFSET 0))
+        ORDER BY address) AS addresses,
+  (SELECT id FROM screenshots WHERE workspace_id = $1 AND service_id = s.id
+   ORDER BY observed_at DESC LIMIT 1) AS screenshot_id
+FROM unnest($2::uuid[]) AS wanted (id),
+  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $1 AND {} = wanted.id OFFSET 0) s
+ORDER BY s.port, s.protocol
+"""
+
+# Every address of a scanned range is a host, whether or not anything responds there.
+_IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")).is_(True) | (
+    select(asset_services.c.id)
+    .filter_by(workspace_id=assets.c.workspace_id, asset_id=assets.c.id)
+    .correlate(assets)
+    .offset(0)
+    .exists()
+)
+
+
+async def list_tree(
+    conn: Connection, workspace_id: UUID, target_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[AssetRow]:
+    """List a target's hosts, each name before its subdomains and addresses in numeric order.
+
+    Addresses that never had a service are omitted. The only order is `tree`.
+    """
+    start, end = (
+        select(bound).filter_by(workspace_id=workspace_id, id=target_id).scalar_subquery()
+        for bound in (targets.c.path, targets.c.path_end)
+    )
+    statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    statement = statement.where(assets.c.path >= start, assets.c.path < end, _IS_IN_USE)
+    request = PageRequest(page.limit, page.after, page.sort or "tree", page.id_suffix)
+    return await fetch_page(conn, statement, {"tree": (assets.c.path,)}, request, AssetRow)
+
+
+async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[AssetRow]:
+    """List the hosts that were added last, except addresses that never had a service."""
+    statement = select_assets(workspace_id, InventoryFilter()).where(_IS_IN_USE)
+    return await query.fetch_all(conn, statement.order_by(assets.c.id.desc()).limit(limit), AssetRow)
+
+
+async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]) -> list[Listener]:
+    """List the open services of hosts by port."""
+    found = await query.fetch_all(conn, _LISTENER.format("asset_id"), Listener, workspace_id, host_ids)
+    return [each for each in found if each.is_open]
+
+
+async def get_listeners(
+    conn: Connection, workspace_id: UUID, service_ids: Sequence[UUID]
+) -> dict[UUID, Listener]:
+    """Return open or closed services by ID. Unknown IDs are omitted."""
+    found = await query.fetch_all(conn, _LISTENER.format("id"), Listener, workspace_id, service_ids)
+    return {each.id: each for each in found}
+
+
+async def list_changes(
+    conn: Connection, workspace_id: UUID, target_id: UUID, limit: int
+) -> list[SurfaceChange]:
+    """List the hosts and ports of a target that appeared or went last, and the names that got a new address.
+
+    The newest come first. They are read from the current inventory, so a change that was undone is missing.
+    `history.diff_run` has everything that one run changed.
+    """
+    filters = InventoryFilter(Scope(targets=[str(target_id)]), include_gone=True)
+    host, service, address = assets.c, asset_services.c, asset_addresses.c
+    shared = select_assets(workspace_id, filters).with_only_columns(host.value.label("host"), host.addresses)
+    hosts = shared.add_columns(host.id, null().label("port"), null().label("protocol"))
+    services = shared.add_columns(*service["id", "port", "protocol"]).where(
+        service.workspace_id == workspace_id, service.asset_id == host.id
+    )
+    moved = hosts.where(address.workspace_id == workspace_id, address.asset_id == host.id)
+    # The change, its rows, its time, and an indexed column in the order of that time.
+    sources: list[tuple[str, Statement, ColumnElement[Any], ColumnElement[Any]]] = [
+        ("gone", hosts, host.gone_at, host.gone_at),
+        ("closed", services, service.closed_at, service.closed_at),
+        ("moved", moved, address.moved_at, address.moved_at),
+        ("new", hosts.where(_IS_IN_USE), host.first_seen, host.id),
+        ("new", services, service.first_seen, service.id),
+    ]
+    changes: dict[tuple[str, UUID], SurfaceChange] = {}
+    for change, rows, time, order in sources:
+        statement = rows.add_columns(query.inline(change).label("change"), time.label("at"))
+        statement = statement.where(order.is_not(None)).order_by(order.desc()).limit(limit)
+        for row in await query.fetch_all(conn, statement, SurfaceChange):
+            changes.setdefault((change, row.id), row)
+    return sorted(changes.values(), key=lambda each: each.at, reverse=True)[:limit]
