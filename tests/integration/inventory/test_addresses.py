@@ -209,10 +209,10 @@ async def test_commands_show_the_names_of_an_address_but_never_delete_them(
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        shown = json.loads((await terminal.run("host", "show", "2001:db8::14", "--json")).stdout)
+        shown = json.loads((await terminal.run("host", "show", "2001:db8::14", "--json")).out)
         listed = await terminal.run("host", "service", "list", "--search", "127.5.1.0/24")
         for address in ("127.5.0.1", "127.5.0.0/29", "2001:db8::14", "127.5.0.14"):
             await terminal.run("host", "delete", address)
     assert (shown["names"], [row["port"] for row in shown["services"]]) == (["a.db.corp.test"], [80])
-    assert ("x.eu.corp.test" in listed.stdout, "db.corp.test" in listed.stdout) == (True, False)
+    assert ("x.eu.corp.test" in listed.out, "db.corp.test" in listed.out) == (True, False)
     assert await list_hosts(caller) == set(ADDRESSES) - {"127.5.0.14"}
