@@ -36,7 +36,8 @@ CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
 CREATE INDEX assets_target ON assets (target_id);
 CREATE INDEX assets_gone ON assets (workspace_id, gone_at) WHERE gone_at IS NOT NULL;
 
--- `assets.addresses` as rows, because no index on an array serves a range or works under row-level security.
+-- The current addresses of each host, as rows, because no index on `assets.addresses` would serve a range or work under
+-- row-level security. A name that is only resolved when it is scanned, such as an alias, has those of its open ports.
 CREATE TABLE asset_addresses (
   workspace_id uuid NOT NULL,
   asset_id uuid NOT NULL,
@@ -60,18 +61,6 @@ END $$;
 CREATE TRIGGER insert_addresses AFTER INSERT ON assets REFERENCING NEW TABLE AS new_rows
   FOR EACH STATEMENT EXECUTE FUNCTION runlane_insert_addresses();
 
--- Sequential scans are off because a cached plan outlives the time when the table was small.
-CREATE FUNCTION runlane_update_addresses() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-  DELETE FROM asset_addresses WHERE asset_id = NEW.id AND address <> ALL (NEW.addresses);
-  INSERT INTO asset_addresses (workspace_id, asset_id, address, moved_at)
-  SELECT NEW.workspace_id, NEW.id, unnest(NEW.addresses), CASE WHEN OLD.addresses <> '{}' THEN NEW.last_seen END
-  ON CONFLICT DO NOTHING;
-  RETURN NULL;
-END $$ SET enable_seqscan = off SET jit = off;
-CREATE TRIGGER update_addresses AFTER UPDATE OF addresses ON assets FOR EACH ROW
-  WHEN (NEW.addresses <> OLD.addresses AND NOT pg_input_is_valid(NEW.value, 'inet'))
-  EXECUTE FUNCTION runlane_update_addresses();
 
 CREATE TABLE asset_origins (
   workspace_id uuid NOT NULL,
@@ -161,6 +150,47 @@ CREATE TABLE ports (
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id)
 );
+
+-- Sequential scans are off because a cached plan outlives the time when the table was small.
+CREATE FUNCTION runlane_sync_addresses(ids uuid[], has_moved boolean) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  WITH name AS MATERIALIZED (
+    SELECT workspace_id, id, last_seen, CASE WHEN addresses <> '{}' OR missed > 0 OR stale_at IS NOT NULL THEN addresses
+      ELSE ARRAY(SELECT DISTINCT address FROM ports p
+                 WHERE p.workspace_id = a.workspace_id AND p.asset_id = a.id AND p.missed = 0 AND p.closed_at IS NULL)
+      END AS addresses
+    FROM unnest(ids) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+    WHERE NOT pg_input_is_valid(value, 'inet')
+  ), removed AS (
+    DELETE FROM asset_addresses WHERE ctid = ANY (ARRAY(
+      SELECT d.ctid FROM name, LATERAL (
+        SELECT ctid FROM asset_addresses WHERE asset_id = name.id AND address <> ALL (name.addresses) OFFSET 0) d))
+  )
+  INSERT INTO asset_addresses (workspace_id, asset_id, address, moved_at)
+  SELECT workspace_id, id, unnest(addresses), CASE WHEN has_moved THEN last_seen END FROM name ORDER BY 2, 3
+  ON CONFLICT DO NOTHING;
+END $$ SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan;
+
+CREATE FUNCTION runlane_update_addresses() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF TG_TABLE_NAME = 'assets' THEN
+    PERFORM runlane_sync_addresses(ARRAY[NEW.id], OLD.addresses <> '{}');
+  ELSIF TG_OP = 'UPDATE' THEN
+    PERFORM runlane_sync_addresses(ARRAY[NEW.asset_id], false);
+  ELSE
+    PERFORM runlane_sync_addresses(ARRAY(SELECT DISTINCT asset_id FROM new_rows), false);
+  END IF;
+  RETURN NULL;
+END $$;
+CREATE TRIGGER update_addresses AFTER UPDATE ON assets FOR EACH ROW
+  WHEN (NEW.addresses <> OLD.addresses
+        OR NEW.addresses = '{}' AND (NEW.missed, NEW.stale_at) IS DISTINCT FROM (OLD.missed, OLD.stale_at))
+  EXECUTE FUNCTION runlane_update_addresses();
+CREATE TRIGGER insert_addresses AFTER INSERT ON ports REFERENCING NEW TABLE AS new_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_update_addresses();
+CREATE TRIGGER update_addresses AFTER UPDATE ON ports FOR EACH ROW
+  WHEN ((NEW.missed = 0 AND NEW.closed_at IS NULL) <> (OLD.missed = 0 AND OLD.closed_at IS NULL))
+  EXECUTE FUNCTION runlane_update_addresses();
 
 CREATE TABLE asset_services (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

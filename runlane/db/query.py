@@ -226,6 +226,14 @@ def inline(constant: str) -> ColumnElement[str]:
     return literal_column("'" + constant.replace("'", "''") + "'", Text)
 
 
+def planned(value: str) -> ColumnElement[str]:
+    """Write an escaped value into the SQL text, so that PostgreSQL plans the statement for that value.
+
+    Use it where one value matches a single row and another most of a table, so that no cached plan fits both.
+    """
+    return literal(value, Text, literal_execute=True)
+
+
 def clock_timestamp() -> ColumnElement[datetime]:
     """Build a SQL expression for the current time, which keeps advancing during a transaction."""
     return func.clock_timestamp(type_=DateTime(timezone=True))

@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, func, null, select
+from sqlalchemy import ColumnElement, false, func, null, select
 
 from runlane.core.addresses import Address
 from runlane.db import query
@@ -14,7 +14,6 @@ from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
 from runlane.inventory.queries import AssetRow, InventoryFilter, resolve_filter, select_assets
-from runlane.inventory.scopes import Scope
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +60,11 @@ FROM unnest($2::uuid[]) AS wanted (id),
 ORDER BY s.port, s.protocol
 """
 
+_ADDRESSES: Final = """
+SELECT id, ARRAY(SELECT address FROM asset_addresses WHERE workspace_id = $1 AND asset_id = a.id ORDER BY 1)
+FROM unnest($2::uuid[]) AS a (id)
+"""
+
 # Every address of a scanned range is a host, whether or not anything responds there.
 _IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")).is_(True) | (
     select(asset_services.c.id)
@@ -78,14 +82,25 @@ async def list_tree(
 
     Addresses that never had a service are omitted. The only order is `tree`.
     """
-    start, end = (
-        select(bound).filter_by(workspace_id=workspace_id, id=target_id).scalar_subquery()
-        for bound in (targets.c.path, targets.c.path_end)
-    )
     statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
-    statement = statement.where(assets.c.path >= start, assets.c.path < end, _IS_IN_USE)
+    statement = statement.where(await _in_target(conn, workspace_id, target_id), _IS_IN_USE)
     request = PageRequest(page.limit, page.after, page.sort or "tree", page.id_suffix)
     return await fetch_page(conn, statement, {"tree": (assets.c.path,)}, request, AssetRow)
+
+
+async def _in_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> query.Condition:
+    """Unlike `containment.of_target`, this lets the planner read a large target in the order of its paths."""
+    bounds = select(targets.c.path, targets.c.path_end).filter_by(workspace_id=workspace_id, id=target_id)
+    for start, end in await query.fetch_records(conn, bounds.where(targets.c.deleted_at.is_(None))):
+        return (assets.c.path >= query.planned(start)) & (assets.c.path < query.planned(end))
+    return false()
+
+
+async def get_addresses(
+    conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]
+) -> dict[UUID, list[Address]]:
+    """Return the current addresses of each host. Unlike `AssetRow.addresses`, they include an alias's."""
+    return {row[0]: row[1] for row in await conn.fetch(_ADDRESSES, workspace_id, host_ids)}
 
 
 async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[AssetRow]:
@@ -116,9 +131,10 @@ async def list_changes(
     The newest come first. They are read from the current inventory, so a change that was undone is missing.
     `history.diff_run` has everything that one run changed.
     """
-    filters = InventoryFilter(Scope(targets=[str(target_id)]), include_gone=True)
     host, service, address = assets.c, asset_services.c, asset_addresses.c
-    shared = select_assets(workspace_id, filters).with_only_columns(host.value.label("host"), host.addresses)
+    shared = select(host.value.label("host"), host.addresses).where(
+        host.workspace_id == workspace_id, await _in_target(conn, workspace_id, target_id)
+    )
     hosts = shared.add_columns(host.id, null().label("port"), null().label("protocol"))
     services = shared.add_columns(*service["id", "port", "protocol"]).where(
         service.workspace_id == workspace_id, service.asset_id == host.id

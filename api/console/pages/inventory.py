@@ -113,7 +113,7 @@ CERTIFICATE_COLUMNS: Final = (
 async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Column]:
     scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
-    excluded = await find_excluded_assets(*scope)
+    excluded, addresses = await find_excluded_assets(*scope), await surface.get_addresses(*scope)
 
     def link_ports(host: Host) -> Chips:
         return Chips(
@@ -128,7 +128,9 @@ async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Col
     return [
         Column(
             "Host",
-            lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses)),
+            lambda row: Lines(
+                Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(addresses[row.id])
+            ),
             sort="value",
         ),
         Column(
@@ -276,8 +278,9 @@ async def show_host(context: Context, host_id: UUID) -> View:
     host = await _get_host(context, host_id)
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
     target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, host_id)
+    addresses = await surface.get_addresses(context.access.conn, context.access.workspace_id, [host_id])
     facts = {
-        "Addresses": link_addresses(host.addresses),
+        "Addresses": link_addresses(addresses[host_id]),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
         "First seen": host.first_seen,
@@ -340,10 +343,12 @@ async def show_address(context: Context, address: str) -> View:
         return Link(f"{others}{'+' if found.next else ''} more", path) if others else None
 
     shown = [services[0] for services in by_port.values()]
-    columns = await load_service_columns(context, shown)
+    # The findings of one name would seem to be those of the whole port.
+    omitted = ("Address", "Open findings")
+    columns = [each for each in await load_service_columns(context, shown) if each.label not in omitted]
     table = Table(
         shown,
-        [Column("Other names", link_others, "xs") if each.label == "Address" else each for each in columns],
+        [*columns, Column("Other names", link_others, "xs")],
         title="Services",
         note=f"The ports of the newest {MAX_LIMIT} services." if found.next else "",
         empty="No open ports found.",

@@ -38,7 +38,7 @@ from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.workspaces.api_keys import Scope
 
 MAX_CHANGES: Final = 10
-_RECORD_COLUMNS: Final = (Column("Type", "type", "xs"), Column("Value", "value"))
+_RECORD_COLUMNS: Final = (Column("Type", lambda row: Chips([row.type]), "xs"), Column("Value", "value"))
 
 
 class TreeQuery(InventoryQuery):
@@ -140,6 +140,7 @@ def _build_nodes(hosts: Sequence[AssetRow], domain: str | None) -> Iterator[_Nod
 async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> list[Column]:
     scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, excluded = await counts.count_open(*scope), await find_excluded_assets(*scope)
+    addresses = await surface.get_addresses(*scope)
     services: dict[tuple[UUID, str | None], list[Link]] = defaultdict(list)
     for each in await surface.list_listeners(*scope):
         label = f"{each.port}{'/udp' if each.protocol == 'udp' else ''} {each.service or ''}".strip()
@@ -151,12 +152,12 @@ async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> lis
             return Branch(node.id, node.depth)
         statuses = {"excluded": host.id in excluded, "gone": host.gone_at, "stale": host.stale_at}
         notes: list[object] = [Status(name) for name, applies in statuses.items() if applies]
-        notes += [f"Alias of {name}" for name in host.records.get("CNAME", [])[:1]]
+        notes += [f"Alias of {name.rstrip('.')}" for name in host.records.get("CNAME", [])[:1]]
         return Branch(Lines(Link(host.value, f"/inventory/hosts/{host.id}"), notes), node.depth)
 
     def describe_addresses(host: AssetRow) -> Pairs:
         pairs: list[tuple[object, object]] = [
-            (link, Chips(services[host.id, str(link.text)])) for link in link_addresses(host.addresses)
+            (link, Chips(services[host.id, str(link.text)])) for link in link_addresses(addresses[host.id])
         ]
         if elsewhere := services[host.id, None]:
             pairs.append(("No current address", Chips(elsewhere)))

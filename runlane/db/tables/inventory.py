@@ -48,7 +48,7 @@ assets = table(
     index("assets_gone", "workspace_id, gone_at", where="gone_at IS NOT NULL"),
 )
 
-# A current address of a name, or the value of an asset that is an address. Triggers on `assets` write it.
+# A current address of a name, or the value of an asset that is an address. Triggers write it.
 asset_addresses = table(
     "asset_addresses",
     required("workspace_id", sa.Uuid),

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, and_, false, func, literal, or_, select, true
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy import ColumnElement, FromClause, and_, cast, false, func, literal, or_, select, true
+from sqlalchemy.dialects.postgresql import INET, JSONB
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import parse_range
@@ -165,9 +165,15 @@ def hosts_in(
 def in_ranges(address: ColumnElement[Any], ranges: Sequence[str]) -> Condition:
     """Build a condition for addresses and CIDR ranges that can use an index under row-level security."""
     parsed = list(filter(None, map(parse_range, ranges)))
-    matches = [address.between(each[0], each[-1]) for each in parsed if each.num_addresses > 1]
+
+    def as_inet(value: object) -> ColumnElement[Any]:
+        return cast(query.planned(str(value)), INET)
+
+    matches = [
+        address.between(as_inet(each[0]), as_inet(each[-1])) for each in parsed if each.num_addresses > 1
+    ]
     if single := [each[0] for each in parsed if each.num_addresses == 1]:
-        matches.append(query.any_of(address, single) if single[1:] else address == single[0])
+        matches.append(query.any_of(address, single) if single[1:] else address == as_inet(single[0]))
     return or_(*matches)
 
 

@@ -99,6 +99,30 @@ async def test_services_match_only_the_addresses_on_which_they_listen(
 
 
 @pytest.mark.usefixtures("target_id")
+async def test_alias_is_where_its_ports_are_open(api: ApiHarness, caller: Caller) -> None:
+    await api.pool.execute(
+        """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+           SELECT workspace_id, target_id, 'www.corp.test', now(), now()
+           FROM assets WHERE value = 'corp.test'"""
+    )
+    open_port = """INSERT INTO ports (workspace_id, asset_id, address, port, protocol, first_seen, last_seen)
+        SELECT workspace_id, id, '127.5.0.1', 443, 'tcp', now(), now()
+        FROM assets WHERE value = 'www.corp.test'"""
+    for change, is_there in (
+        (open_port, True),
+        ("UPDATE ports SET missed = 1", False),
+        ("UPDATE ports SET missed = 0", True),
+        ("UPDATE assets SET missed = 1", False),
+        ("UPDATE assets SET missed = 0", True),
+        ("UPDATE assets SET stale_at = now()", False),
+        ("UPDATE assets SET stale_at = NULL", True),
+        ("UPDATE assets SET addresses = '{127.5.0.9}' WHERE addresses = '{}'", False),
+    ):
+        await api.pool.execute(change)
+        assert ("www.corp.test" in await list_hosts(caller, host="127.5.0.1")) == is_there, change
+
+
+@pytest.mark.usefixtures("target_id")
 async def test_version_that_looks_like_an_address_is_found(api: ApiHarness, caller: Caller) -> None:
     await api.pool.execute("UPDATE asset_services SET version = '1.21.4.1' WHERE address = '127.5.0.1'")
     assert await list_hosts(caller, "services", search="1.21.4.1") == {"corp.test"}
@@ -188,7 +212,7 @@ async def test_names_and_addresses_link_to_each_other(
         assert text_of(shared, "[data-label='Other names']") == "2 more 1 more"
         assert len(select(shared, "[data-label=Finding]")) == len(DB)
 
-        await api.pool.execute("UPDATE assets SET addresses = '{}' WHERE value = 'db-2.corp.test'")
+        await api.pool.execute("UPDATE assets SET addresses = '{}', missed = 1 WHERE value ^@ 'db-2'")
         assert (await console.http.get("/inventory/addresses/127.5.0.140")).status_code == 404
         await caller.http.delete(f"/v1/targets/{target_id}")
         for text in ("127.5.0.1", "corp.test", "127.5.0", "fe80::1%25eth0", "%00"):
