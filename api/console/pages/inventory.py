@@ -181,8 +181,8 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
 def _link_listener(service: Service, listeners: Mapping[UUID, surface.Listener]) -> object:
     """Link to a service's addresses. One that its host no longer has may have no page."""
     addresses = listeners[service.id].addresses if service.id in listeners else []
-    first, *others = link_addresses(addresses) or [service.address]
-    return Lines(first, others) if first else None
+    links = link_addresses(addresses)
+    return Lines(links[0], links[1:]) if links else service.address
 
 
 def _summarize_certificate(service: Service) -> Lines | None:

@@ -141,10 +141,10 @@ async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> lis
     scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, excluded = await counts.count_open(*scope), await find_excluded_assets(*scope)
     addresses = await surface.get_addresses(*scope)
-    services: dict[tuple[UUID, str | None], list[Link]] = defaultdict(list)
+    services: dict[tuple[UUID, str], list[Link]] = defaultdict(list)
     for each in await surface.list_listeners(*scope):
         label = f"{each.port}{'/udp' if each.protocol == 'udp' else ''} {each.service or ''}".strip()
-        for address in [*map(str, each.addresses)] or [None]:
+        for address in list(map(str, each.addresses)) or [""]:
             services[each.host_id, address].append(Link(label, f"/inventory/services/{each.id}"))
 
     def describe_name(node: _Node) -> Branch:
@@ -159,7 +159,7 @@ async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> lis
         pairs: list[tuple[object, object]] = [
             (link, Chips(services[host.id, str(link.text)])) for link in link_addresses(addresses[host.id])
         ]
-        if elsewhere := services[host.id, None]:
+        if elsewhere := services[host.id, ""]:
             pairs.append(("No current address", Chips(elsewhere)))
         return Pairs(pairs)
 

@@ -133,7 +133,8 @@ async def show_target(context: Context, target_id: UUID) -> View:
     if context.can(Scope.INVENTORY_READ):
         summary = await get_target_summary(context.access, target_id)
         run = summary.last_run
-        blocks = [summarize(summary, target_id), *await load_surface(context, target, run and run.run_id)]
+        surface = await load_surface(context, target, run.run_id if run else None)
+        blocks = [summarize(summary, target_id), *surface]
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
     actions = [

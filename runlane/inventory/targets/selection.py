@@ -164,12 +164,12 @@ def hosts_in(
 
 def in_ranges(address: ColumnElement[Any], ranges: Sequence[str]) -> Condition:
     """Build a condition for addresses and CIDR ranges that can use an index under row-level security."""
-    parsed = list(filter(None, map(parse_range, ranges)))
+    parsed = [found for text in ranges if (found := parse_range(text))]
 
     def as_inet(value: object) -> ColumnElement[Any]:
         return cast(query.planned(str(value)), INET)
 
-    matches = [
+    matches: list[Condition] = [
         address.between(as_inet(each[0]), as_inet(each[-1])) for each in parsed if each.num_addresses > 1
     ]
     if single := [each[0] for each in parsed if each.num_addresses == 1]:
