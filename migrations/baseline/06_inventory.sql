@@ -157,7 +157,8 @@ BEGIN
   WITH name AS MATERIALIZED (
     SELECT workspace_id, id, last_seen, CASE WHEN addresses <> '{}' OR missed > 0 OR stale_at IS NOT NULL THEN addresses
       ELSE ARRAY(SELECT DISTINCT address FROM ports p
-                 WHERE p.workspace_id = a.workspace_id AND p.asset_id = a.id AND p.missed = 0 AND p.closed_at IS NULL)
+                 WHERE p.workspace_id = a.workspace_id AND p.asset_id = a.id AND p.missed = 0 AND p.closed_at IS NULL
+                   AND p.asset_id BETWEEN a.id AND a.id)  -- See `of_asset_sql`.
       END AS addresses
     FROM unnest(ids) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
     WHERE NOT pg_input_is_valid(value, 'inet')
