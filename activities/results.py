@@ -30,6 +30,7 @@ from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.inventory import merge, trigger_queue
 from runlane.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
+from runlane.inventory.related_domains import MAX_PENDING_PER_HOST
 from runlane.inventory.subjects import lock_subjects
 from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
@@ -51,6 +52,10 @@ RETRY_MERGE_S: Final = 1.0
 OUTSIDE_SUBJECT: Final = "The record is not about the job's target, host or service."
 _TOO_MANY_NAMES: Final = (
     f"Only {MAX_MENTIONS} of the names in certificates and links were stored. Add the others as targets."
+)
+_TOO_MANY_DOMAINS: Final = (
+    f"Only {MAX_PENDING_PER_HOST} related domains of this host wait for a decision at a time. "
+    "Accept or reject them, and scan again for the others."
 )
 
 _COMPLETE: Final = decide_transition(Outcome.COMPLETED, failures=0, free_attempts=0)
@@ -366,7 +371,8 @@ def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: Merge
         "new": counts.new,
     }
     omission = _TOO_MANY_NAMES if counts.has_omitted_names else None
-    if note := " ".join(filter(None, (attempt.error, omission))):
+    domains = _TOO_MANY_DOMAINS if counts.has_omitted_domains else None
+    if note := " ".join(filter(None, (attempt.error, omission, domains))):
         summary["note"] = note
     is_unreachable = attempt.coverage and not attempt.is_reachable and not merged
     reason = attempt.reason or (

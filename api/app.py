@@ -29,6 +29,7 @@ from api.members.routes import router as members
 from api.middleware import API_HEADERS, RequestIdMiddleware, RequestLimitMiddleware, SecurityHeadersMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
+from api.ownership.routes import router as ownership
 from api.pauses.routes import router as pauses
 from api.projects.routes import router as projects
 from api.rates.routes import router as rates
@@ -74,6 +75,7 @@ _ROUTERS: Final = (
     exclusions,
     blackouts,
     inventory,
+    ownership,
     rescans,
     advisories,
     reports,

@@ -75,7 +75,7 @@ class ScopeParams(RequestModel):
 
     target: Entries = Field(default=[], description="A target's value or ID. Repeatable.")
     host: Entries = Field(default=[], description="A host name, address, `*.DOMAIN` or CIDR. Repeatable.")
-    tag: Entries = Field(default=[], description="A tag of targets. Repeatable.")
+    tag: Entries = Field(default=[], description="A tag of targets or hosts. Repeatable.")
     project: Entries = Field(default=[], description="A project's name or ID. Repeatable.")
 
     @property

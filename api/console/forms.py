@@ -67,7 +67,7 @@ def scope_fields(current: Scope | None = None) -> list[Field]:
     texts = {
         "target": ("Targets", "With all of their hosts. Separate values with commas."),
         "host": ("Hosts", "Such as www.example.com, *.dev.example.com or 192.0.2.0/28."),
-        "tag": ("Target tags", ""),
+        "tag": ("Tags", ""),
         "project": ("Projects", ""),
     }
     values = current.as_query() if current else {}

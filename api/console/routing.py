@@ -35,7 +35,7 @@ NAVIGATION: Final = {
         "/inventory/urls",
         "/screenshots",
     ),
-    "Targets": ("/targets", "/projects"),
+    "Targets": ("/targets", "/related-domains", "/projects"),
     "Runs": ("/runs", "/schedules", "/definitions"),
     "Policies": ("/scope",),
     "Notifications": ("/notifications",),

@@ -98,6 +98,8 @@ class Host(_Entry):
     enabled: bool
     records: dict[str, object]
     addresses: list[IPv4Address | IPv6Address]
+    tags: list[str] = Field(description="The host's own tags. Those of its targets also select it.")
+    note: str
     created_at: datetime
     gone_at: datetime | None
 

@@ -85,7 +85,7 @@ class MoveTargetRequest(ReasonRequest):
 
 
 class UpdateTagsRequest(ReasonRequest):
-    """A selection of targets, and the tags to add to and remove from them."""
+    """A selection of targets or hosts, and the tags to add to and remove from them."""
 
     scope: ScopeField
     add: list[TagName] = Field(default_factory=list, max_length=20)
@@ -95,4 +95,4 @@ class UpdateTagsRequest(ReasonRequest):
 class UpdateTagsResult(ResponseModel):
     """The result of a tag update."""
 
-    changed: int = Field(description="The number of targets whose tags changed.")
+    changed: int = Field(description="The number of targets or hosts whose tags changed.")

@@ -12,6 +12,8 @@ CREATE TABLE assets (
   enabled boolean NOT NULL DEFAULT true,
   records jsonb NOT NULL DEFAULT '{}',
   addresses inet[] NOT NULL DEFAULT '{}',
+  tags text[] NOT NULL DEFAULT '{}',
+  note text NOT NULL DEFAULT '',
   first_seen timestamptz NOT NULL,
   last_seen timestamptz NOT NULL,
   missed integer NOT NULL DEFAULT 0,
@@ -34,6 +36,7 @@ COMMENT ON COLUMN assets.run_id IS 'The run that discovered it.';
 COMMENT ON COLUMN assets.missed IS 'Consecutive complete scans that covered but did not find it.';
 CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
 CREATE INDEX assets_target ON assets (target_id);
+CREATE INDEX assets_tagged ON assets (workspace_id) WHERE tags <> '{}';
 CREATE INDEX assets_gone ON assets (workspace_id, gone_at) WHERE gone_at IS NOT NULL;
 
 -- The current addresses of each host, as rows, because no index on `assets.addresses` would serve a range or work under
@@ -61,7 +64,6 @@ END $$;
 CREATE TRIGGER insert_addresses AFTER INSERT ON assets REFERENCING NEW TABLE AS new_rows
   FOR EACH STATEMENT EXECUTE FUNCTION runlane_insert_addresses();
 
-
 CREATE TABLE asset_origins (
   workspace_id uuid NOT NULL,
   asset_id uuid NOT NULL,
@@ -81,6 +83,29 @@ COMMENT ON COLUMN asset_origins.reference IS 'The ID of the source or tool; empt
 COMMENT ON COLUMN asset_origins.first_via IS 'The host, zone, tool, file or source that first named the asset.';
 COMMENT ON COLUMN asset_origins.records IS 'The DNS records that a source lists.';
 CREATE INDEX asset_origins_by_source ON asset_origins (workspace_id, reference) WHERE kind = 'source';
+
+CREATE TABLE related_domains (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  network_id uuid,
+  value text NOT NULL CHECK (length(value) BETWEEN 1 AND 253),
+  status text NOT NULL DEFAULT 'pending' CHECK (status IN ('pending', 'accepted', 'rejected')),
+  kind text NOT NULL CHECK (kind IN ('certificate', 'redirect')),
+  host text NOT NULL,
+  name text NOT NULL,
+  doubt text,
+  domain_count integer NOT NULL,
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  decided_by text,
+  decided_at timestamptz,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, value),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
+    ON DELETE SET NULL (network_id)
+);
+COMMENT ON TABLE related_domains IS 'A domain outside the targets. The certificate or redirect of `host` has `name`.';
+CREATE INDEX related_domains_pending ON related_domains (workspace_id, host) WHERE status = 'pending';
 
 CREATE TABLE project_assets (
   workspace_id uuid NOT NULL,
@@ -126,6 +151,9 @@ BEGIN
       SELECT FROM unnest(runlane_path_prefixes(host_path)) AS prefix,
         LATERAL (SELECT id, tags FROM targets WHERE workspace_id = workspace AND path = prefix OFFSET 0) t
       WHERE scope -> 'targets' ? t.id::text OR scope -> 'tags' ?| t.tags)
+    OR scope ? 'tags' AND EXISTS (
+      SELECT FROM (SELECT tags FROM assets WHERE workspace_id = workspace AND path = host_path OFFSET 0) a
+      WHERE scope -> 'tags' ?| a.tags)
     OR scope ? 'projects' AND EXISTS (
       SELECT FROM (SELECT id FROM assets WHERE workspace_id = workspace AND path = host_path OFFSET 0) a,
         LATERAL (SELECT project_id FROM project_assets WHERE workspace_id = workspace AND asset_id = a.id OFFSET 0) m

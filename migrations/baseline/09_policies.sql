@@ -113,11 +113,15 @@ BEGIN
     WITH owners AS (
       SELECT t.* FROM unnest(runlane_path_prefixes(paths[1]) || runlane_path_prefixes(paths[2])) AS prefix,
         LATERAL (SELECT id, tags FROM targets WHERE workspace_id = workspace AND path = prefix OFFSET 0) t
+    ), hosts AS (
+      SELECT a.* FROM unnest(paths) AS wanted,
+        LATERAL (SELECT id, tags FROM assets WHERE workspace_id = workspace AND path = wanted OFFSET 0) a
+    ), tagged (tag) AS (
+      SELECT unnest(tags) FROM owners UNION ALL SELECT unnest(tags) FROM hosts
     )
     SELECT jsonb_build_object('targets', ARRAY[id]) FROM owners
-    UNION ALL SELECT jsonb_build_object('tags', ARRAY[tag]) FROM owners, unnest(tags) AS tag
-    UNION ALL SELECT jsonb_build_object('projects', ARRAY[m.project_id]) FROM unnest(paths) AS wanted,
-      LATERAL (SELECT id FROM assets WHERE workspace_id = workspace AND path = wanted OFFSET 0) a,
+    UNION ALL SELECT jsonb_build_object('tags', ARRAY[tag]) FROM tagged
+    UNION ALL SELECT jsonb_build_object('projects', ARRAY[m.project_id]) FROM hosts a,
       LATERAL (SELECT project_id FROM project_assets WHERE workspace_id = workspace AND asset_id = a.id OFFSET 0) m
     -- A new host becomes a member only after a delay, in which it could already be scanned.
     UNION ALL SELECT jsonb_build_object('projects', ARRAY[r.project_id]) FROM project_scopes r
@@ -125,7 +129,7 @@ BEGIN
       WHEN 'domain' THEN right('.' || host, length(r.value) + 1) = '.' || r.value
       WHEN 'cidr' THEN runlane_is_in_network(address, r.value)
       WHEN 'target' THEN r.value IN (SELECT id::text FROM owners)
-      WHEN 'tag' THEN r.value IN (SELECT unnest(tags) FROM owners) END);
+      WHEN 'tag' THEN r.value IN (SELECT tag FROM tagged) END);
 END $$ SET plan_cache_mode = force_generic_plan;
 
 CREATE TABLE blackout_windows (

@@ -36,7 +36,7 @@ DECLARE
     targets, projects, project_scopes,
     definition_versions, schedules, schedule_firings, pending_triggers,
     job_histories, run_targets, run_hosts, run_steps, run_needs, run_shards, dispatches, commands,
-    assets, asset_addresses, asset_origins,
+    assets, asset_addresses, asset_origins, related_domains,
     project_assets, ports, asset_services, urls, technologies, port_observations, http_responses,
     url_observations, screenshots, vulnerabilities, finding_activity, finding_counts,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,

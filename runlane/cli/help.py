@@ -54,6 +54,8 @@ alert notification rule set urgent --min-severity high
 host list --target lab.test
 host show dev.lab.test
 host rescan dev.lab.test
+host tag pci --host pay.lab.test
+host note pay.lab.test 'Owner: payments team'
 host project create shop --rule domain=shop.lab.test
 host screenshot download @last page.png
 host service list --port 22 --product openssh
@@ -125,6 +127,8 @@ status
 target create 10.1.2.0/24 --network office
 target import targets.csv
 target tag prod --target lab.test
+target related list
+target related accept lab-brand.test
 target network create office 10.1.0.0/16
 work enqueue @items.json
 work list --status failed

@@ -51,6 +51,7 @@ Options = Annotated[
     list[str] | None,
     typer.Option("--set", help="STEP.OPTION=VALUE; use * for all steps. Repeatable."),
 ]
+Tags = Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")]
 HostRef = Annotated[str, typer.Argument(help="Host name, IP address, ID or ID suffix.")]
 JobId = Annotated[str, typer.Argument(help="Job ID, ID suffix or @last.")]
 PlatformFlag = Annotated[
@@ -66,7 +67,7 @@ Allow = Annotated[
 _SCOPE_OPTIONS: Final = {
     "target": typer.Option("--target", "-t", help="A target's value or ID, with all its hosts. Repeatable."),
     "host": typer.Option("--host", help="A host name, address, *.DOMAIN or CIDR. Repeatable."),
-    "tag": typer.Option("--tag", help="The targets with this tag. Repeatable."),
+    "tag": typer.Option("--tag", help="The targets and hosts with this tag. Repeatable."),
     "project": typer.Option("--project", help="The hosts of this project (name or ID). Repeatable."),
 }
 
@@ -143,6 +144,14 @@ def filter_query(event_filter: Json) -> dict[str, Any]:
 def new_run(definition: str, options: list[str] | None) -> Json:
     """Convert a scan definition and its `step.option=value` options into API fields for starting a run."""
     return {"definition": read_definition(definition), "config": parse_options(options or [])}
+
+
+def split_tags(tags: list[str]) -> Json:
+    """Return the fields `add` and `remove` of a request body for the argument `Tags`."""
+    return {
+        "add": [each for each in tags if not each.startswith("^")],
+        "remove": [each[1:] for each in tags if each.startswith("^")],
+    }
 
 
 def require_scope(scope: Json) -> Json:

@@ -19,6 +19,7 @@ from runlane.db.containment import contained_sql, containing_sql
 from runlane.inventory import events, history
 from runlane.inventory.cascade import cascade_closures
 from runlane.inventory.events import asset_discovered
+from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -31,6 +32,7 @@ from runlane.inventory.observations import (
     read_ahead,
     zone_coverage,
 )
+from runlane.inventory.origins import Sighting, record_origins
 from runlane.inventory.subjects import PinnedTarget, pin_targets
 from runlane.inventory.targets.selection import targets_by_id_sql
 from runlane.inventory.upserts import (
@@ -190,19 +192,19 @@ async def list_known_names(
     return {row["id"]: row["names"] for row in rows}
 
 
-async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+async def add_mentioned_names(conn: Connection, tracker: MergeTracker) -> None:
     """Create assets for new host names found in certificates and links (`tracker.mentions`).
 
     An existing asset is not marked as seen again, because a mention does not prove that the name still
     exists.
     """
-    rows = [
-        (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
-        for job in jobs
-        for name in tracker.mentions.get((job.job_id, job.target_id), ())
-    ]
+    found = [(job, *each) for job, mentions in tracker.mentions.values() for each in mentions.names.items()]
+    rows = [(job.workspace_id, job.target_id, job.run_id, name, job.observed_at) for job, name, _ in found]
     if rows:
         tracker.events += [asset_discovered(*row) for row in await conn.fetch(_ADD_MENTIONED, *columns(rows))]
+    await record_origins(
+        conn, [Sighting.of_job(job, name, kind) for job, name, kinds in found for kind in kinds]
+    )
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -243,6 +245,12 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
         if seen:
             ids = await _upsert(conn, deduplicate(seen, _rank), tracker)
             await history.record_assets(conn, ((ids[key], job, record) for key, job, record in seen))
+            sightings = [
+                Sighting.of_job(job, record.name, OriginKind(record.method or OriginKind.TOOL), record.via)
+                for _, job, record in seen
+                if record.method != "known"
+            ]
+            await record_origins(conn, sightings)
             await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
         tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
@@ -351,6 +359,8 @@ async def insert_imported(
 ) -> list[Envelope]:
     """Create the missing assets of `(target id, host, time seen)` entries, and return their events."""
     rows = await conn.fetch(_INSERT_IMPORTED, workspace_id, run_id, *zip(*hosts, strict=True))
+    sightings = [Sighting(workspace_id, run_id, *host, OriginKind.IMPORT) for host in hosts]
+    await record_origins(conn, sightings)
     return await run_in_thread(
         workspace_id, lambda: [asset_discovered(workspace_id, run_id, *row) for row in rows]
     )

@@ -60,6 +60,9 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   SELECT s.id, t.network_id, t.value, true, NULL FROM scheduled s JOIN targets t ON t.workspace_id = $1
   WHERE t.deleted_at IS NULL AND (s.scope -> 'targets' ? t.id::text OR s.scope -> 'tags' ?| t.tags)
   UNION ALL
+  SELECT s.id, a.network_id, a.value, false, NULL FROM scheduled s JOIN assets a ON a.workspace_id = $1
+  WHERE a.tags <> '{{}}' AND a.deleted_at IS NULL AND s.scope -> 'tags' ?| a.tags
+  UNION ALL
   SELECT s.id, NULL, ltrim(entry, '*.'), entry ~ '[*/]', NULL
   FROM scheduled s, jsonb_array_elements_text(s.scope -> 'hosts') entry
   UNION ALL
@@ -68,7 +71,8 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
     {lookup_sql("project_assets", "project_id = entry::uuid")} m, {lookup_sql("assets", "id = m.asset_id")} a
 ), hosts AS MATERIALIZED (
   SELECT $1::uuid AS workspace_id, p.ref, p.network_id, p.value, p.is_tree, at.path,
-    at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses
+    at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses,
+    a.tags
   FROM places p
   CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path OFFSET 0) at
   LEFT JOIN {lookup_sql("assets", "workspace_id = $1 AND path = at.path")} a ON true
@@ -77,6 +81,9 @@ SELECT ref FROM hosts h
 WHERE runlane_in_scope($2, $1, network_id, value) OR id IN (SELECT asset_id FROM matched) OR is_tree AND (
   EXISTS (SELECT FROM {contained_sql("h", "targets")} t
           WHERE $2 -> 'targets' ? t.id::text OR $2 -> 'tags' ?| t.tags)
+  OR $2 ? 'tags' AND EXISTS (
+    SELECT FROM assets a
+    WHERE a.workspace_id = $1 AND a.tags <> '{{}}' AND a.path ^@ h.path AND $2 -> 'tags' ?| a.tags)
   OR EXISTS (SELECT FROM jsonb_array_elements_text($2 -> 'hosts') entry
              WHERE runlane_path(h.network_id, ltrim(entry, '*.')) ^@ h.path)
   OR cardinality($3) > 0 AND EXISTS (

@@ -10,9 +10,11 @@ from runlane.inventory.assets import add_mentioned_names, confirm_assets, merge_
 from runlane.inventory.cascade import cascade_closures
 from runlane.inventory.findings import merge_findings
 from runlane.inventory.history import record_absences
+from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
 from runlane.inventory.planner_statistics import analyze_outgrown_tables
 from runlane.inventory.ports import copy_shared_scans, merge_ports
+from runlane.inventory.related_domains import suggest_domains
 from runlane.inventory.screenshots import merge_screenshots
 from runlane.inventory.subjects import lock_subjects
 from runlane.inventory.urls import merge_urls
@@ -35,6 +37,11 @@ MERGERS: Final[Mapping[Category, _Merger]] = {
     Category.VULNERABILITIES: merge_findings,
     Category.SCREENSHOT: merge_screenshots,
     Category.BENCH: _merge_nothing,
+}
+
+_MENTION_KINDS: Final = {
+    Category.PORTS_SCANNER: OriginKind.CERTIFICATE,
+    Category.URL_DISCOVERY: OriginKind.LINK,
 }
 
 
@@ -79,11 +86,12 @@ async def _merge_locked(
         await publish(envelopes)
         await analyze_outgrown_tables(conn)
 
-    tracker = MergeTracker(jobs, end_chunk)
+    tracker = MergeTracker(jobs, end_chunk, _MENTION_KINDS.get(kind, OriginKind.TOOL))
     await MERGERS[kind](conn, jobs, tracker)
     if kind in (Category.PORTS_SCANNER, Category.HTTP_PROBE):
         await confirm_assets(conn, jobs, tracker)
-    await add_mentioned_names(conn, jobs, tracker)
+    await add_mentioned_names(conn, tracker)
+    await suggest_domains(conn, tracker)
     scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
     await cascade_closures(conn, scanned, tracker)
     if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):

@@ -31,6 +31,7 @@ from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Defect
 from runlane.core.hosts import MalformedHost, is_under, normalize_host, normalize_name
+from runlane.inventory.mentions import Doubt, Lead, OriginKind, find_leads
 from runlane.scanning.tools import Record
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import PROTOCOLS, MalformedPorts, Ranges, parse_ranges
@@ -47,6 +48,9 @@ MAX_CHECKS: Final = 10_000
 
 MAX_MENTIONS: Final = 1_000
 """Names that one job may add from certificates and links, which the scanned host controls."""
+
+_MAX_LEADS: Final = 2 * MAX_MENTIONS
+"""Room for the largest certificate and the redirects beside it."""
 
 INCONCLUSIVE_STATUSES: Final = frozenset({429, 502, 503, 504})
 """HTTP statuses of rate limits and outages. The page behind them is unknown."""
@@ -122,6 +126,8 @@ class MergeSummary:
     """Records that repeat an earlier record of the same job."""
     has_omitted_names: bool = False
     """Whether the job's certificates and links mention more than `MAX_MENTIONS` names."""
+    has_omitted_domains: bool = False
+    """Whether the job's host names more related domains than may wait for a decision."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,15 +143,28 @@ class Observation(Generic[RecordT]):
     oldest: MergeJob
 
 
+@dataclass(frozen=True, slots=True)
+class Mentions:
+    """The names in the certificates, redirects and links that one job saw."""
+
+    names: dict[str, set[OriginKind]] = field(default_factory=lambda: defaultdict(set))
+    """The subdomains of the job's target."""
+    leads: set[Lead] = field(default_factory=set)
+
+
 @dataclass(slots=True)
 class MergeTracker:
     """The record counts and unpublished events that accumulate while scan results are being merged."""
 
     jobs: Sequence[MergeJob]
     publish: PublishEvents
+    mention_kind: OriginKind = OriginKind.TOOL
+    """Where the jobs' tools find other names, unless `mention` is told otherwise."""
     events: list[Envelope] = field(default_factory=list)
-    mentions: dict[tuple[UUID, UUID | None], set[str]] = field(default_factory=lambda: defaultdict(set))
-    """In-scope names from certificates and links, by job ID and target ID."""
+    mentions: dict[tuple[UUID, UUID | None], tuple[MergeJob, Mentions]] = field(default_factory=dict)
+    """By job ID and target ID."""
+    with_omitted_domains: set[UUID] = field(default_factory=set)
+    """The IDs of the jobs that found more related domains than were stored."""
     # Hashes take a fraction of the keys' memory. A collision would only miscount a duplicate.
     _keys: set[int] = field(default_factory=set)
     _duplicate: Counter[UUID] = field(default_factory=Counter)
@@ -161,22 +180,38 @@ class MergeTracker:
             self._duplicate[job.job_id] += 1
         self._keys.add(hashed)
 
-    def mention(self, job: MergeJob, domain: str | None, names: Iterable[str]) -> None:
-        """Collect the subdomains of `domain` that a scan result mentions, so that they can become assets.
+    def mention(
+        self,
+        job: MergeJob,
+        domain: str | None,
+        names: Iterable[str],
+        kind: OriginKind | None = None,
+        doubt: Doubt | None = None,
+    ) -> None:
+        """Collect the unvalidated names of one certificate, redirect or page.
 
-        Wildcards and IP addresses are ignored.
+        Subdomains of `domain` become assets, except for wildcards. The other names of a certificate or
+        redirect are leads to related domains.
         """
-        if domain is None:
-            return
-        known = self.mentions[job.job_id, job.target_id]
+        kind, names = kind or self.mention_kind, tuple(names)
+        _, known = self.mentions.setdefault((job.job_id, job.target_id), (job, Mentions()))
         for text in names:
             with suppress(MalformedHost):
-                if not is_under(name := normalize_name(text), domain) or name in known:
+                if domain is None or not is_under(name := normalize_name(text), domain):
                     continue
-                if len(known) >= MAX_MENTIONS:
+                if name not in known.names and len(known.names) >= MAX_MENTIONS:
                     self._with_omitted_names.add(job.job_id)
-                    return
-                known.add(name)
+                    break
+                known.names[name].add(kind)
+        if (
+            kind in (OriginKind.CERTIFICATE, OriginKind.REDIRECT)
+            and job.job_id not in self.with_omitted_domains
+        ):
+            for lead in find_leads(kind, names, domain, doubt):
+                if lead not in known.leads and len(known.leads) >= _MAX_LEADS:
+                    self.with_omitted_domains.add(job.job_id)
+                    break
+                known.leads.add(lead)
 
     def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
@@ -210,7 +245,13 @@ class MergeTracker:
             duplicate = self._duplicate[job.job_id]
             updated = records - new - outside - duplicate
             summaries[job.job_id] = MergeSummary(
-                records, new, updated, outside, duplicate, job.job_id in self._with_omitted_names
+                records,
+                new,
+                updated,
+                outside,
+                duplicate,
+                has_omitted_names=job.job_id in self._with_omitted_names,
+                has_omitted_domains=job.job_id in self.with_omitted_domains,
             )
         return summaries
 

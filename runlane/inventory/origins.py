@@ -7,19 +7,79 @@ A host has at most one row for each method, tool and source, so repeated scans a
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple, Self
 from uuid import UUID
 
+from sqlalchemy import select
+
 from runlane.bridge.bus import outbox
+from runlane.core.names import IMPORT_KIND
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
+from runlane.db.crud import require_found
+from runlane.db.tables import assets
 from runlane.inventory.events import asset_discovered
-from runlane.inventory.observations import CHUNK_SIZE, columns
+from runlane.inventory.mentions import OriginKind
+from runlane.inventory.observations import CHUNK_SIZE, MergeJob, columns
 from runlane.inventory.planner_statistics import analyze_outgrown_tables
 from runlane.inventory.targets.overlaps import lock_for_addition
 from runlane.inventory.trigger_queue import DiscoverySource, queue_discovery_triggers
 from runlane.inventory.upserts import to_json
+
+_DESCRIPTIONS: Final = {
+    OriginKind.TARGET: "Added as a target",
+    OriginKind.RANGE: "In the target range {}",
+    OriginKind.GUESS: "Guessed from a word list",
+    OriginKind.ZONE_TRANSFER: "In a zone transfer of {}",
+    OriginKind.DNS_RECORD: "In a DNS record of {}",
+    OriginKind.CERTIFICATE: "In the certificate of {}",
+    OriginKind.REDIRECT: "In a redirect from {}",
+    OriginKind.LINK: "In a link from {}",
+    OriginKind.TOOL: "Reported by {}",
+    OriginKind.IMPORT: "Imported from {}",
+    OriginKind.SOURCE: "Listed by the source {}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    kind: str
+    first_via: str
+    last_via: str
+    first_seen: datetime
+    last_seen: datetime
+    withdrawn_at: datetime | None
+
+    @property
+    def description(self) -> str:
+        via = (
+            self.last_via
+            if self.last_via == self.first_via
+            else f"{self.first_via} (latest: {self.last_via})"
+        )
+        return _DESCRIPTIONS[OriginKind(self.kind)].format(via)
+
+
+class Sighting(NamedTuple):
+    """A run's report of a host that is in the inventory."""
+
+    workspace_id: UUID
+    run_id: UUID
+    target_id: UUID | None
+    name: str
+    at: datetime | None
+    kind: OriginKind
+    via: str | None = None
+    """If None, the host `scanned_id`, or else the target."""
+    scanned_id: UUID | None = None
+
+    @classmethod
+    def of_job(cls, job: MergeJob, name: str, kind: OriginKind, via: str | None = None) -> Self:
+        via = job.tool_id if kind is OriginKind.TOOL else via
+        return cls(
+            job.workspace_id, job.run_id, job.target_id, name, job.observed_at, kind, via, job.asset_id
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +105,48 @@ class ListingResult:
     outside: list[str]
     """Hosts that were not recorded, because no target contains them."""
 
+
+# A host that names itself has not been found that way. `least` ignores NULL and future times.
+_RECORD: Final = f"""
+WITH seen AS (
+  SELECT s.workspace_id, a.id, least(s.at, statement_timestamp()) AS at,
+    CASE WHEN h.name IS NULL THEN s.kind ELSE 'import' END AS kind,
+    coalesce(h.name, s.via, (SELECT value FROM assets WHERE id = s.scanned_id), t.value) AS via
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::timestamptz[], $6::text[], $7::text[],
+              $8::uuid[]) AS s (workspace_id, run_id, target_id, name, at, kind, via, scanned_id)
+  CROSS JOIN LATERAL (SELECT value, network_id FROM targets WHERE id = s.target_id OFFSET 0) t
+  CROSS JOIN LATERAL (SELECT runlane_path(t.network_id, s.name) COLLATE "C" AS path OFFSET 0) p
+  CROSS JOIN LATERAL (SELECT id FROM assets WHERE workspace_id = s.workspace_id AND path = p.path OFFSET 0) a
+  LEFT JOIN (SELECT id, name FROM job_histories WHERE id = ANY ($2) AND kind = '{IMPORT_KIND}') h
+    ON h.id = s.run_id AND s.kind IN ('tool', 'import')
+  WHERE a.id IS DISTINCT FROM s.scanned_id
+)
+INSERT INTO asset_origins AS o (workspace_id, asset_id, kind, reference, first_via, last_via, first_seen,
+                                last_seen)
+SELECT workspace_id, id, kind, CASE kind WHEN 'tool' THEN via ELSE '' END,
+       (array_agg(via ORDER BY at, via))[1], (array_agg(via ORDER BY at DESC, via))[1], min(at), max(at)
+FROM seen GROUP BY 1, 2, 3, 4 ORDER BY 1, 2, 3, 4
+ON CONFLICT (workspace_id, asset_id, kind, reference) DO UPDATE SET
+  first_via = CASE WHEN excluded.first_seen < o.first_seen THEN excluded.first_via ELSE o.first_via END,
+  last_via = CASE WHEN excluded.last_seen > o.last_seen THEN excluded.last_via ELSE o.last_via END,
+  first_seen = least(o.first_seen, excluded.first_seen), last_seen = greatest(o.last_seen, excluded.last_seen)
+"""
+
+# Targets and accepted related domains have their own tables, so their origins need no copy.
+_LIST: Final = f"""
+SELECT kind, first_via, last_via, first_seen, last_seen, withdrawn_at FROM asset_origins
+WHERE workspace_id = $1 AND asset_id = $2
+UNION ALL
+SELECT CASE t.kind WHEN 'cidr' THEN 'range' ELSE 'target' END, t.value, t.value,
+       t.created_at, t.created_at, NULL
+FROM assets a, {containing_sql("a")} t
+WHERE a.workspace_id = $1 AND a.id = $2 AND (t.kind = 'cidr' OR t.path = a.path)
+UNION ALL
+SELECT r.kind, r.host, r.host, r.first_seen, r.last_seen, NULL
+FROM assets a JOIN related_domains r ON r.workspace_id = $1 AND r.value = a.value AND r.status = 'accepted'
+WHERE a.workspace_id = $1 AND a.id = $2
+ORDER BY first_seen, kind, first_via
+"""
 
 _FIND_TARGETS: Final = f"""
 SELECT h.value, t.id AS target_id, t.value = h.value AS is_primary,
@@ -79,6 +181,21 @@ _WITHDRAW: Final = """
 UPDATE asset_origins SET withdrawn_at = $3
 WHERE workspace_id = $1 AND kind = 'source' AND reference = $2 AND last_seen <> $3 AND withdrawn_at IS NULL
 """
+
+
+async def record_origins(conn: Connection, sightings: Sequence[Sighting]) -> None:
+    """Add the sightings to the origins of their hosts. Idempotent, and independent of the order of calls."""
+    for start in range(0, len(sightings), CHUNK_SIZE):
+        await conn.execute(_RECORD, *columns(sightings[start : start + CHUNK_SIZE]))
+
+
+async def list_origins(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[Origin]:
+    """Return how a host was found, oldest first, or raise `host.not_found`."""
+    host = select(assets.c.id).filter_by(workspace_id=workspace_id, id=asset_id, deleted_at=None)
+    require_found(
+        await query.fetch_value(conn, host), "host", asset_id, "List hosts with `runlane host list`."
+    )
+    return await query.fetch_all(conn, _LIST, Origin, workspace_id, asset_id)
 
 
 async def record_listing(conn: Connection, workspace_id: UUID, listing: Listing) -> ListingResult:

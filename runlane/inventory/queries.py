@@ -144,6 +144,8 @@ class AssetRow(_EntryRow):
     enabled: bool
     records: dict[str, list[str]]
     addresses: list[Address]
+    tags: list[str]
+    note: str
     created_at: datetime
     gone_at: datetime | None
 

@@ -23,8 +23,8 @@ from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
 
 __all__ = [
-    "ListScope", "Scope", "find_used_ranges", "is_pattern", "name_scope", "normalize_hosts",
-    "require_unprotected", "resolve_list_scope", "resolve_scope", "suggesting",
+    "ListScope", "Scope", "find_protecting_policy", "find_used_ranges", "is_pattern", "name_scope",
+    "normalize_hosts", "require_unprotected", "resolve_list_scope", "resolve_scope", "suggesting",
 ]  # fmt: skip
 
 MAX_PATTERNS: Final = 20
@@ -36,13 +36,14 @@ _MAX_CANDIDATES: Final = 500
 _NAMES: Final = {
     "target": "SELECT id, value AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL",
     "project": "SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL",
-    "tag": "SELECT DISTINCT unnest(tags) AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL",
+    "tag": """SELECT unnest(tags) AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL
+  UNION SELECT unnest(tags) FROM assets WHERE workspace_id = $1 AND tags <> '{}' AND deleted_at IS NULL""",
     "host": "SELECT value AS name FROM assets WHERE workspace_id = $1 AND deleted_at IS NULL",
 }
 _REMEDIES: Final = {
     "target": "List targets with `runlane target list`.",
     "project": "List projects with `runlane host project list`.",
-    "tag": "No target has it. Add it with `runlane target tag`.",
+    "tag": "No target or host has it. Add it with `runlane target tag` or `runlane host tag`.",
     "host": "Scan the target that contains it, or add it with `runlane target create`.",
 }
 
@@ -101,9 +102,15 @@ class ListScope(Scope):
     """
 
 
+async def find_protecting_policy(conn: Connection, workspace_id: UUID, kind: str, key: str) -> str | None:
+    """Return the kind and ID of a restriction on scanning that names a `target`, `tag` or `project`."""
+    policy: str | None = await conn.fetchval(_PROTECTING_POLICY, workspace_id, f"{kind}s", key)
+    return policy
+
+
 async def require_unprotected(conn: Connection, workspace_id: UUID, kind: str, key: UUID) -> None:
     """Raise `<kind>.in_use` if deleting a `target` or `project` would lift a restriction on scanning."""
-    if policy := await conn.fetchval(_PROTECTING_POLICY, workspace_id, f"{kind}s", str(key)):
+    if policy := await find_protecting_policy(conn, workspace_id, kind, str(key)):
         detail = f"The {policy} names this {kind}, and would no longer protect its hosts. Delete it first."
         raise Conflict(detail, code=f"{kind}.in_use")
 

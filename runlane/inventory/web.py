@@ -3,7 +3,7 @@
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from typing import Final, TypeAlias
 from uuid import UUID
@@ -12,6 +12,7 @@ from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.former_web import merge_former_web_services
+from runlane.inventory.mentions import list_mentions
 from runlane.inventory.observations import (
     INCONCLUSIVE_STATUSES,
     MISSES_TO_CLOSE,
@@ -36,7 +37,6 @@ from runlane.inventory.upserts import (
 )
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.records import HttpRecord, Technology
-from runlane.scanning.tools.urls import parse_url
 
 CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
@@ -163,7 +163,8 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
             await tracker.flush()
             for key, job, record in seen:
                 tracker.count_accepted(job, key)
-                tracker.mention(job, assets[key[0]].domain, _mentioned_names(record))
+                for kind, names, doubt in list_mentions(record):
+                    tracker.mention(job, assets[key[0]].domain, names, kind, doubt)
                 if _is_conclusive(record):
                     conclusive_ports[job.job_id].append(record.port)
     await _remove_technologies(conn, jobs, conclusive_ports, tracker)
@@ -194,14 +195,6 @@ async def _remove_technologies(
     if rows:
         removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), MISSES_TO_CLOSE)
         tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
-
-
-def _mentioned_names(record: HttpRecord) -> Iterator[str]:
-    yield from record.tls.names if record.tls else ()
-    yield from record.names
-    for link in (record.final_url, record.headers.get("location"), *(hop.url for hop in record.redirects)):
-        if link and (url := parse_url(record.url).join(link)):
-            yield url.host
 
 
 async def _upsert(

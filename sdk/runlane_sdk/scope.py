@@ -32,7 +32,7 @@ class Scope(BaseModel):
 
     targets: Entries = Field(default=[], description="Targets, by value or ID, with all of their hosts.")
     hosts: Entries = Field(default=[], description="Host names, addresses, `*.DOMAIN` or CIDR ranges.")
-    tags: Entries = Field(default=[], description="The targets that have any of these tags.")
+    tags: Entries = Field(default=[], description="The targets and hosts that have any of these tags.")
     projects: Entries = Field(default=[], description="The current hosts of these projects, by name or ID.")
 
     def __bool__(self) -> bool:

@@ -52,6 +52,8 @@ LAB: Final = {"lab.test", "db.lab.test", *DEV}
 RANGE: Final = {"127.0.0.2", "127.0.0.3"}
 HOSTS: Final = SHOP | LAB | RANGE
 DATA: Final = {"db.lab.test", "pay.shop.test"}
+CARD: Final = {"lab.test", "pay.shop.test", "127.0.0.3"}
+"""Hosts with a tag of their own. One is also a target, whose other hosts do not have the tag."""
 TARGETS: Final = "shop.test,retail\nlab.test\ndev.lab.test,unstable\n127.0.0.2/31"
 
 FORMS: Final[list[tuple[dict[str, list[str]], set[str]]]] = [
@@ -62,6 +64,7 @@ FORMS: Final[list[tuple[dict[str, list[str]], set[str]]]] = [
     ({"hosts": ["lab.test"]}, {"lab.test"}),
     ({"hosts": ["*.dev.lab.test", "127.0.0.0/24"]}, DEV | RANGE),
     ({"tags": ["retail", "unstable"]}, SHOP | DEV),
+    ({"tags": ["card"]}, CARD),
     ({"projects": ["data"]}, DATA),
     ({"projects": ["{data}"]}, DATA),
     (
@@ -135,6 +138,7 @@ async def site(api: ApiHarness, caller: Caller, pool: Pool) -> Site:
         await other.http.post("/v1/targets/import", json={"format": "csv", "text": "theirs.test,foreign"})
     await site.send("POST", "/targets/import", {"format": "csv", "text": TARGETS})
     assert await pool.fetchval(_INSERT_INVENTORY, caller.workspace_id, list(HOSTS)) == len(HOSTS)
+    await site.send("POST", "/hosts/tags", {"scope": {"hosts": list(CARD)}, "add": ["card"]})
     rules = [{"kind": "domain", "value": host} for host in DATA]
     site.ids["data"] = (await site.send("POST", "/projects", {"name": "data", "rules": rules}))["id"]
     site.ids["lab"] = await pool.fetchval("SELECT id::text FROM targets WHERE value = 'lab.test'")

@@ -9,7 +9,7 @@ from api.worker_protocol import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.factories import insert_session
+from tests.support.factories import insert_related_domain, insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
@@ -78,6 +78,10 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/targets": {"value": "10.1.0.1"},
     "/v1/targets/import": {"text": "10.1.0.2"},
     "/v1/targets/tags": {"add": ["mine"]},
+    "/v1/hosts/tags": {"add": ["mine"]},
+    "/v1/hosts/{host_id}/annotations": {"tags": ["mine"], "note": "mine"},
+    "/v1/related-domains/accept": {"domains": ["related.test"]},
+    "/v1/related-domains/reject": {"domains": ["unrelated.test"]},
     "/v1/secrets/{name}": {"value": "long enough"},
     "/v1/work-items": {
         "items": [
@@ -127,6 +131,8 @@ async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, ru
     )
     ids = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
     ids |= await _insert_findings(harness, workspace_id)
+    await insert_related_domain(harness.pool, workspace_id, "unrelated.test")
+    ids["related_id"] = await insert_related_domain(harness.pool, workspace_id, "related.test")
     ids |= await _insert_subject(harness, workspace_id)
     ids |= await _insert_failed_items(harness, workspace_id)
     return ids | await _insert_event_and_dead_letter(harness, workspace_id)

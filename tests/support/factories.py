@@ -92,3 +92,11 @@ async def insert_session(pool: Pool, member_id: str) -> str:
         member_id,
     )
     return str(session_id)
+
+
+async def insert_related_domain(pool: Pool, workspace_id: UUID, value: str) -> str:
+    """Insert a pending related domain, and return its ID."""
+    statement = """
+    INSERT INTO related_domains (workspace_id, value, kind, host, name, domain_count, first_seen, last_seen)
+    VALUES ($1, $2, 'certificate', 'shop.acme.test', 'www.' || $2, 2, now(), now()) RETURNING id"""
+    return str(await pool.fetchval(statement, workspace_id, value))

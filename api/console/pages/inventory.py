@@ -35,6 +35,7 @@ from api.console.filters import add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
+from api.console.pages.ownership import describe_ownership
 from api.console.pages.rescans import rescan_outcome
 from api.console.pages.scope import load_networks
 from api.console.pages.targets import link_targets
@@ -307,6 +308,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         table,
         await _load_names(context, host.value, host) if parse_range(host.value) else None,
         Facts(facts),
+        *await describe_ownership(context, host),
         gallery,
     ]
     return View(
@@ -318,6 +320,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         ],
         actions=[
             f"/inventory/hosts/{host_id}/delete",
+            f"/inventory/hosts/{host_id}/edit",
             None if is_excluded else with_query("/scope/exclusions/new", host=host.value),
             f"/report?host_id={host_id}",
             f"/inventory/hosts/{host_id}/rescan",

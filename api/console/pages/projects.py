@@ -24,7 +24,7 @@ _Values = Annotated[list[ShortValue], pydantic.Field(default_factory=list, max_l
 _RULES: Final = {
     RuleKind.DOMAIN: ("Domains", "With their subdomains."),
     RuleKind.CIDR: ("Address ranges", "Such as 192.0.2.0/24."),
-    RuleKind.TAG: ("Target tags", ""),
+    RuleKind.TAG: ("Tags", ""),
     RuleKind.PORT: ("Open ports", ""),
     RuleKind.TECHNOLOGY: ("Technologies", "Such as WordPress."),
     RuleKind.SEVERITY: ("Findings of at least", "A severity, such as high."),

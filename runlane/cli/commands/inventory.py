@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from runlane.cli.client import ApiClient, Json, console_url, get_field, open_client
-from runlane.cli.commands import rescans
+from runlane.cli.commands import ownership, rescans
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import HostRef, JsonFlag, Limit, Reason, Sort, scope_query, with_scope, without_none
 from runlane.cli.output import (
@@ -52,7 +52,10 @@ _LISTS: Final = {
     "host": _List(
         "/v1/hosts",
         "List discovered host names and IP addresses.",
-        (Column("HOST", "value"), Column("ADDRESSES", "addresses"), Column("LAST SEEN", "last_seen")),
+        (
+            Column("HOST", "value"), Column("ADDRESSES", "addresses"), Column("TAGS", "tags"),
+            Column("LAST SEEN", "last_seen"),
+        ),
     ),
     "service": _List(
         "/v1/services",
@@ -98,6 +101,8 @@ def build_app() -> typer.Typer:
         groups[noun].command("list", help=resource.help)(_command(resource))
     app.command("show")(show_host)
     app.command("rescan")(rescans.rescan_host)
+    app.command("tag")(ownership.tag_hosts)
+    app.command("note")(ownership.set_note)
     app.command("delete")(delete_host)
     groups["screenshot"].command("download")(download_screenshot)
     groups["service"].command("show")(show_service)
@@ -116,7 +121,7 @@ def delete_host(
 
 
 def show_host(host: HostRef, as_json: JsonFlag = False) -> None:
-    """Show a host with its open ports and open findings. An address includes the names that resolve to it."""
+    """Show a host with its origins, ports and findings. An address includes the names that resolve to it."""
     address = None if "/" in host else parse_range(host)
     with open_client() as client:
         scope = {"host": host} if address else {"host_id": client.resolve_host(host)}
@@ -125,20 +130,30 @@ def show_host(host: HostRef, as_json: JsonFlag = False) -> None:
             raise CommandError(f"Host {host!r} not found.", ExitCode.NOT_FOUND, hint="runlane host list")
         services = list(client.items("/v1/services", scope | {"sort": "port"}))
         findings = list(client.items("/v1/findings", scope))
+        own = [each for each in hosts if not address or parse_range(str(each["value"]))]
+        origins = [
+            row
+            for each in own
+            for row in get_field(client.get(f"/v1/hosts/{each['id']}/origins"), "items", list[Json])
+        ]
     found, path = hosts[0], f"/inventory/hosts/{hosts[0]['id']}"
     if address:
-        own = [each for each in hosts if parse_range(str(each["value"]))]
         names = sorted(str(each["value"]) for each in hosts if not parse_range(str(each["value"])))
         found = (own[0] if len(own) == 1 else {"value": str(address[0])}) | {"names": names}
         path = f"/inventory/addresses/{address[0]}"
     if as_json:
-        print_json(found | {"services": services, "findings": findings})
+        print_json(found | {"origins": origins, "services": services, "findings": findings})
         return
     found["console"] = console_url(path)
     print_details(
-        found, ("id", "value", "names", "addresses", "first_seen", "last_seen", "gone_at", "console")
+        found, ("id", "value", "names", "addresses", "tags", "first_seen", "last_seen", "gone_at", "console")
     )
-    for rows, columns in ((services, SERVICE_COLUMNS), (findings, FINDING_COLUMNS)):
+    print_section("Note", found.get("note"))
+    for rows, columns in (
+        (origins, ownership.ORIGIN_COLUMNS),
+        (services, SERVICE_COLUMNS),
+        (findings, FINDING_COLUMNS),
+    ):
         if rows:
             print()
             print_rows(rows, columns)

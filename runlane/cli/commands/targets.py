@@ -6,8 +6,19 @@ from typing import Annotated
 import typer
 
 from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.commands import ownership
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort, require_scope, scope_query, with_scope
+from runlane.cli.options import (
+    JsonFlag,
+    Limit,
+    Reason,
+    Sort,
+    Tags,
+    require_scope,
+    scope_query,
+    split_tags,
+    with_scope,
+)
 from runlane.cli.output import (
     Column,
     Listing,
@@ -22,6 +33,7 @@ from runlane.cli.output import (
 app = typer.Typer(
     no_args_is_help=True, help="Manage the domains and addresses to scan, their tags and networks."
 )
+app.add_typer(ownership.related, name="related")
 
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("TARGET", "value"), Column("NETWORK", "network_id"),
@@ -81,18 +93,10 @@ def import_file(
 
 @app.command("tag")
 @with_scope
-def tag(
-    tags: Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")],
-    scope: Json,
-    as_json: JsonFlag = False,
-) -> None:
+def tag(tags: Tags, scope: Json, as_json: JsonFlag = False) -> None:
     """Add or remove tags on the selected targets."""
-    body: Json = {
-        "add": [each for each in tags if not each.startswith("^")],
-        "remove": [each[1:] for each in tags if each.startswith("^")],
-    }
     with open_client() as client:
-        result = client.post("/v1/targets/tags", body | require_scope(scope))
+        result = client.post("/v1/targets/tags", split_tags(tags) | require_scope(scope))
     print_result(result, f"Targets updated: {result['changed']}.", as_json=as_json)
 
 

@@ -31,6 +31,8 @@ assets = table(
     required("enabled", sa.Boolean, default="true"),
     required("records", JSONB, default="'{}'"),
     required("addresses", ARRAY(INET), default="'{}'"),
+    required("tags", ARRAY(sa.Text), default="'{}'"),
+    required("note", sa.Text, default="''"),
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     # Consecutive complete scans that covered but did not find it.
@@ -44,6 +46,7 @@ assets = table(
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
     index("assets_target", "target_id"),
+    index("assets_tagged", "workspace_id", where="tags <> '{}'"),
     index("assets_by_value", "workspace_id, value, id"),
     index("assets_gone", "workspace_id, gone_at", where="gone_at IS NOT NULL"),
 )
@@ -59,6 +62,29 @@ asset_addresses = table(
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     index("asset_addresses_by_address", "workspace_id, address, asset_id"),
     index("asset_addresses_moved", "workspace_id, moved_at", where="moved_at IS NOT NULL"),
+)
+
+# A domain outside the targets. The certificate or redirect of `host` has `name`.
+related_domains = table(
+    "related_domains",
+    uuid_pk(),
+    workspace_id(),
+    nullable("network_id", sa.Uuid),
+    required("value", sa.Text),
+    required("status", sa.Text, default="'pending'"),
+    required("kind", sa.Text),
+    required("host", sa.Text),
+    required("name", sa.Text),
+    nullable("doubt", sa.Text),
+    required("domain_count", sa.Integer),
+    required("first_seen", Timestamp),
+    required("last_seen", Timestamp),
+    nullable("decided_by", sa.Text),
+    nullable("decided_at", Timestamp),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "value"),
+    tenant_fk("network_id", "internal_networks", ondelete="SET NULL"),
+    index("related_domains_pending", "workspace_id, host", where="status = 'pending'"),
 )
 
 # One way in which an asset was found.

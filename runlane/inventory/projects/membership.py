@@ -89,7 +89,7 @@ def match_rules_sql(hosts: str, condition: str) -> str:
     `hosts` is a FROM item with the alias `a` and the columns of `assets`, and `condition` filters it.
     """
     return f"""looked AS MATERIALIZED (
-  SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags
+  SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags || a.tags AS tags
   FROM {hosts} CROSS JOIN {containing_sql("a")} t WHERE {condition}
 ), rules AS MATERIALIZED (
   SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])

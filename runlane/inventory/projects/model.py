@@ -33,7 +33,7 @@ class RuleKind(StrEnum):
     TARGET = "target"
     """The asset belongs to this target."""
     TAG = "tag"
-    """The asset's target has this tag."""
+    """The asset or one of its targets has this tag."""
     PORT = "port"
     """The asset has a service on this port."""
     TECHNOLOGY = "technology"

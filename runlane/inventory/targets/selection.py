@@ -9,7 +9,19 @@ from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, and_, cast, false, func, literal, or_, select, true
+from sqlalchemy import (
+    ColumnElement,
+    FromClause,
+    and_,
+    cast,
+    false,
+    func,
+    literal,
+    literal_column,
+    or_,
+    select,
+    true,
+)
 from sqlalchemy.dialects.postgresql import INET, JSONB
 
 from runlane.core.addresses import parse_address
@@ -82,6 +94,10 @@ UNION SELECT workspace_id, runlane_path(network_id, host(address)), host(address
     generate_series(0, ({CIDR_SIZE}) - 1) n, LATERAL (SELECT host(value::inet + n)::inet AS address) a
   WHERE address <<= ANY ($ranges::text[]::inet[])""")
 
+_BY_HOST_TAG: Final = _with_target_sql("""
+SELECT * FROM assets
+WHERE workspace_id = $workspace_id AND tags <> '{}' AND tags && $tags::text[] AND gone_at IS NULL""")
+
 _BY_PROJECT: Final = _with_target_sql("""
 SELECT a.* FROM project_assets m, LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
 WHERE m.workspace_id = $workspace_id AND m.project_id = ANY ($projects::uuid[])""")
@@ -102,7 +118,12 @@ WHERE (SELECT t.workspace_id = $1 AND t.deleted_at IS NULL FROM targets t WHERE 
 
 def source_from_scope(scope: Scope) -> TargetSource:
     """Select whole targets by ID and tag, and single hosts with their most specific target."""
-    optional = ((_BY_TAG, scope.tags), (_BY_HOST, scope.hosts), (_BY_PROJECT, scope.projects))
+    optional = (
+        (_BY_TAG, scope.tags),
+        (_BY_HOST_TAG, scope.tags),
+        (_BY_HOST, scope.hosts),
+        (_BY_PROJECT, scope.projects),
+    )
     derived = {
         "patterns": list(filter(is_pattern, scope.hosts)),
         "ranges": [host for host in scope.hosts if parse_address(host.partition("/")[0])],
@@ -154,6 +175,8 @@ def hosts_in(
         matches.append(
             assets.c.id.in_(ids.where(owner.c.workspace_id == workspace_id, _is_named(owner, scope)))
         )
+    if scope.tags:
+        matches.append(_has_tag(scope.tags))
     if scope.projects:
         members = select(project_assets.c.asset_id).filter_by(workspace_id=workspace_id)
         matches.append(
@@ -183,6 +206,8 @@ def targets_in(workspace_id: UUID, scope: Scope) -> Condition:
         return true()
     hosts = scope.model_copy(update={"targets": [], "tags": []})
     has_host = [has_host_in(workspace_id, hosts)] if hosts else []
+    if scope.tags:
+        has_host.append(select(assets.c.id).where(_contains(targets, assets), _has_tag(scope.tags)).exists())
     return or_(_is_named(targets, scope), *_is_listed(targets.c.value, scope.hosts), *has_host)
 
 
@@ -201,6 +226,11 @@ def is_in_scope(
 def _contains(target: FromClause, host: FromClause) -> Condition:
     is_within = (host.c.path >= target.c.path) & (host.c.path < target.c.path_end)
     return (host.c.workspace_id == target.c.workspace_id) & is_within
+
+
+def _has_tag(tags: Sequence[str]) -> Condition:
+    # The first term allows the partial index `assets_tagged`.
+    return and_(assets.c.tags != literal_column("'{}'"), assets.c.tags.overlap(tags))
 
 
 def _is_named(target: FromClause, scope: Scope) -> Condition:

@@ -21,7 +21,7 @@ from runlane.core.errors import Refused
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
-from runlane.db.containment import contained_sql
+from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import TargetSource
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_TYPES_SQL
@@ -100,8 +100,9 @@ CROSS JOIN LATERAL (
               ELSE o.entry -> 'scope' END AS scope OFFSET 0) s
 CROSS JOIN LATERAL (
   SELECT (q.host IS NULL OR q.project_id IS NULL AND NOT q.event ^@ 'workflow.run.')
-    AND (s.scope = '{{}}' OR s.scope ?| '{{targets,tags}}' AND runlane_in_scope(
-      s.scope - 'hosts' - 'projects', t.workspace_id, t.network_id, t.value)) AS is_whole OFFSET 0) w
+    AND (s.scope = '{{}}' OR EXISTS (
+      SELECT FROM {containing_sql("t")} c
+      WHERE s.scope -> 'targets' ? c.id::text OR s.scope -> 'tags' ?| c.tags)) AS is_whole OFFSET 0) w
 CROSS JOIN LATERAL (
   SELECT NULL AS host WHERE w.is_whole
   UNION ALL

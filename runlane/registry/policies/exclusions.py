@@ -99,6 +99,11 @@ WITH own AS (
   FROM (SELECT DISTINCT project_id FROM rules WHERE kind NOT IN ('domain', 'target', 'tag')) p
   JOIN project_assets m USING (project_id), LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
   WHERE a.deleted_at IS NULL AND a.network_id IS NOT DISTINCT FROM $3
+  UNION ALL SELECT a.value
+  FROM (SELECT array_agg(value) AS wanted FROM selectors WHERE kind = 'tag') s, LATERAL (
+    SELECT * FROM assets
+    WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags <> '{{}}' AND tags && wanted OFFSET 0) a
+  WHERE a.deleted_at IS NULL AND a.network_id IS NOT DISTINCT FROM $3
   UNION ALL SELECT ':' || port FROM own WHERE scope = '{{}}'
   UNION ALL SELECT {_RUN_ENTRY} FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
 )

@@ -64,6 +64,7 @@ _SAMPLE_RECORDS: Final = 100
 _DNS_PORT: Final = 53
 _MAX_NAME_LENGTH: Final = 253
 _QUERY_SHARE_OF_TIMEOUT: Final = 0.8
+_TRANSFERRED: Final = {"method": "zone_transfer"}
 _NAME_RECORD_TYPES: Final = ("CNAME", "MX", "NS")
 
 
@@ -147,6 +148,8 @@ class _ZoneScan:
         self._emit = emit
         self._answers: dict[str, Records | None] = {}
         self._reported: set[str] = set()
+        self._origins: dict[str, dict[str, str]] = {}
+        """The record fields `method` and `via` of the names that the scan can find by itself."""
         self._wildcards: dict[str, Wildcard] = {}
 
     async def run(self, words: Sequence[str]) -> list[str]:
@@ -161,6 +164,8 @@ class _ZoneScan:
             self._omissions.add(
                 f"A scan resolves at most {MAX_KNOWN_NAMES} known names again. Scan again for the others."
             )
+        for word in (*words, *WILDCARD_REPRESENTATIVES):
+            self._origins.setdefault(f"{word}.{self._zone}", {"method": "guess"})
         # A known name that now matches the wildcard may still exist, so it is kept with its new records.
         await self._scan_names([self._zone, *self._known])
         await self._scan_names(await self._guess_names(words))
@@ -212,6 +217,7 @@ class _ZoneScan:
         subdomains are looked up with ordinary queries. So are the names from earlier scans that are missing
         from a complete transfer.
         """
+        self._origins = dict.fromkeys(copy.names, _TRANSFERRED)
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
         for name, records in copy.names.items():
@@ -264,15 +270,18 @@ class _ZoneScan:
         too.
         """
         while answers := await self._resolve(sorted(set(names) - self._reported)):
-            for name, records in answers.items():
-                await self._report(name, records)
-            names = [
-                target
-                for records in answers.values()
+            names = referrers = {
+                target: name
+                for name, records in answers.items()
                 for kind in _NAME_RECORD_TYPES
                 for value in records.get(kind, ())
                 if (target := _target_name(value)) is not None and is_under(target, self._zone)
-            ]
+            }
+            for target, name in referrers.items():
+                if target != name:
+                    self._origins.setdefault(target, {"method": "dns_record", "via": name})
+            for name, records in answers.items():
+                await self._report(name, records)
 
     async def _resolve(self, names: Iterable[str]) -> dict[str, Records]:
         """Return the records of each name whose lookup succeeds. Each name is queried only once."""
@@ -330,7 +339,9 @@ class _ZoneScan:
             if any(len(values) > MAX_DNS_VALUES for values in stored.values()):
                 note = f"Only {MAX_DNS_VALUES} records per type are stored. Add other addresses as targets."
                 self._omissions.add(note, name)
-            await self._emit({"name": name, "records": stored})
+            await self._emit(
+                {"name": name, "records": stored, **self._origins.get(name, {"method": "known"})}
+            )
         elif name in self._known:
             await self._emit({"name": name, "absent": True})
 

@@ -163,6 +163,8 @@ async def _build_record(client: WebClient, chain: list[WebResponse], domain: str
     note_certificate_omissions(record["tls"], first.url, client.omissions)
     with client.omissions.isolate(final.url):
         record["title"] = final.page.title
+        if location := _next_location(final):
+            record["next_url"] = str(location)
         if cut := [response.url for response in chain if response.page.is_truncated]:
             client.omissions.add("The page is too large to find all of its technologies. Review it.", *cut)
         record["names"] = find_names(chain, domain, client.omissions)

@@ -27,6 +27,8 @@ MAX_KNOWN_NAMES: Final = 3_000
 """Names that one subdomain job is asked to resolve again. They must fit into a probe's input line."""
 MAX_LINKED_NAMES: Final = 1_000
 MAX_CERTIFICATE_NAMES: Final = 1_000
+DISCOVERY_METHODS: Final = frozenset({"guess", "zone_transfer", "dns_record", "known"})
+"""`known` is a name that the job was given, and only resolved again."""
 MAX_DNS_VALUES: Final = 200
 """The values that are stored per name and record type."""
 MAX_EVIDENCE_LENGTH: Final = 4_000
@@ -229,6 +231,10 @@ class SubdomainRecord:
     """Sorted, unique values in zone file notation, for each of `RECORD_TYPES` that has any."""
     absent: bool = False
     """Whether DNS answered that the name does not exist. A dangling alias exists and has a CNAME."""
+    method: str | None = None
+    """How the name was found, as one of `DISCOVERY_METHODS`. None if the tool does not say."""
+    via: str | None = None
+    """For `dns_record`, the name whose record points to this one."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -248,7 +254,9 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
         for kind in RECORD_TYPES
         if kind in records.values and (values := records.texts(kind, limit=2_000, count=MAX_DNS_VALUES))
     }
-    return SubdomainRecord(name, present, absent=bool(fields.flag("absent")) and not present)
+    method = fields.one_of("method", DISCOVERY_METHODS) if "method" in fields.values else None
+    via = fields.domain("via") if method == "dns_record" else None
+    return SubdomainRecord(name, present, bool(fields.flag("absent")) and not present, method, via)
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,6 +376,8 @@ class HttpRecord:
     response_ms: int | None
     names: tuple[str, ...] = ()
     """Unvalidated names of other hosts that the page links to."""
+    next_url: str | None = None
+    """The destination of a redirect that the tool did not follow."""
 
     @property
     def is_unfollowed_redirect(self) -> bool:
@@ -403,6 +413,7 @@ def parse_http_record(raw: object) -> HttpRecord:
         tls=_parse_certificate(fields.child("tls")),
         response_ms=fields.integer_or_none("response_ms", 0, 2**31 - 1),
         names=fields.texts("names", 300, MAX_LINKED_NAMES),
+        next_url=fields.excerpt("next_url", 4_096),
     )
 
 

@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 # The expected scopes are stated here, independently of the routes that declare them.
 SCOPE_FAMILIES = {
-    "targets": "targets projects networks",
+    "targets": "targets projects networks related-domains",
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
@@ -58,6 +58,9 @@ ADMIN_SCOPES = {
 PATH_SCOPES = {
     "POST /v1/hosts/{host_id}/rescan": "runs:write",
     "POST /v1/findings/{finding_id}/retest": "runs:write",
+    "/v1/hosts/tags": "targets:write",
+    "/v1/hosts/{host_id}/annotations": "targets:write",
+    "/v1/related-domains": "inventory:read",
     "/v1/jobs/{job_id}/remerge": "runs:write",
     "/v1/jobs/{job_id}/rerun": "runs:write",
     "/v1/notifications/read": "notifications:read",
@@ -78,6 +81,7 @@ TOOL_ROUTES = {
 }
 REFERENCES = {
     "base": "run_id",
+    "domains": "related_id",
     "findings": "finding_id",
     "network": "network_id",
     "network_id": "network_id",

@@ -56,7 +56,7 @@ async def test_rest_operations(api: ApiHarness, caller: Caller, fuzzing: ModuleT
             headers = HEADERS | {"If-Match": '"1"'}
             validated: set[tuple[int, int]] = set()
             body = BODIES.get(path.replace("/platform", ""), {})
-            if path in {"/v1/runs", "/v1/schedules", "/v1/targets/tags"}:
+            if path in {"/v1/runs", "/v1/schedules", "/v1/targets/tags", "/v1/hosts/tags"}:
                 body = body | {"scope": {"targets": [ids["target_id"]]}}
             for request in generator.generate(method, path, ids, body):
                 response = await admin.http.request(

@@ -25,6 +25,7 @@ CONTENT: Final = {
     "/advisories/sources": "Ingested nginx.json",
     "/inventory/certificates": "Current shop.acme.test:443",
     "/search?q=jetty": "ci.acme.test:443",
+    "/related-domains": "The certificate of shop.acme.test names www.acme-brand.test.",
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
     "/definitions": "lack httpx, katana, nmap, nuclei, subfinder.",
@@ -68,6 +69,8 @@ SELECTIONS: Final = {
     "/findings/triage": "finding_id",
     "/findings/assign": "finding_id",
     "/findings/comment": "finding_id",
+    "/related-domains/accept": "related_id",
+    "/related-domains/reject": "related_id",
 }
 """The row to select for each bulk action."""
 

@@ -24,7 +24,7 @@ from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import add_key, notify, sequence_events
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.console.client import MEMBER
-from tests.support.factories import INSERT_DEAD_LETTERS, insert_session
+from tests.support.factories import INSERT_DEAD_LETTERS, insert_related_domain, insert_session
 from tests.support.knowledge.advisories import osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.dispatched_run import OWNER
@@ -124,6 +124,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     steps = {**STEPS, "ports": {"name": f"ports{label}", "run": "portprobe", "needs": ["subdomains"]}}
     scan = {"definition": {"name": f"perimeter{label}", "jobs": steps}, "scope": {"targets": [target]}}
     ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
+    ids["related_id"] = await insert_related_domain(pool, workspace_id, "acme-brand.test")
     scanner = FakeScanner(api, worker, suffix)
     ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)
     await scanner.run(ids["run_id"], STEPS)
