@@ -24,6 +24,7 @@ from tests.chaos.container_checks import check_containers
 from tests.chaos.containers import TOOLSET, Engine, homes
 from tests.chaos.fault_injector import RECOVERY_LIMIT_S, FaultInjector
 from tests.chaos.load import ACTED, Load
+from tests.chaos.open_runs import describe_open_runs
 from tests.chaos.operators import RandomOperator
 from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
 from tests.chaos.temporal_cluster import TemporalCluster
@@ -160,7 +161,12 @@ class RegistryChaosRun:
                 await loading
                 await until(self._has_no_open_run, None)
         except TimeoutError:
-            self._outcome.problems.append(f"not every run closed within {IDLE_LIMIT_S:.0f} s")
+            lines = [f"not every run closed within {IDLE_LIMIT_S:.0f} s"]
+            if not acting.done() or acting.cancelled():
+                lines.append("the operator had not finished removing its policies")
+            async with self._installation.pool.acquire() as conn:
+                lines += await describe_open_runs(conn)
+            self._outcome.problems.append("\n    ".join(lines))
         finally:
             for task in (watching, loading, acting):
                 task.cancel()
