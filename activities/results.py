@@ -35,6 +35,7 @@ from runlane.inventory.subjects import lock_subjects
 from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
 from runlane.registry.jobs import finalization
+from runlane.registry.jobs.dispatch import SUSPECT_LOSSES, nudge_waiting_suspects
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.jobs.staging import scrub_rejections
 from runlane.registry.lifecycle.states import MAX_LOSSES, decide_transition
@@ -159,6 +160,8 @@ class ResultActivities:
                         conn, closed, is_lost=is_lost, finalized=decisions
                     )
             await rate_limits.nudge_waiting_runs(conn, list(endings))
+            if suspects := [d.attempt.job_id for d in decisions if d.attempt.losses >= SUSPECT_LOSSES]:
+                await nudge_waiting_suspects(conn, suspects)
             keys = await finalization.discard_results(
                 conn, [body.result_id for body in bodies], list(endings)
             )

@@ -68,6 +68,16 @@ WHERE w.id = ANY($1::uuid[]) AND NOT EXISTS (
 
 # Workers lost while running the job itself are not evidence of a fleet-wide failure. Otherwise a job that
 # crashes one worker after another would never be blamed.
+
+
+def is_near_outage_sql(time: str) -> str:
+    """Build a SQL condition for whether PostgreSQL or Temporal was down around `time`, a SQL expression."""
+    return f"""EXISTS (
+    SELECT FROM outages u
+    WHERE u.started_at <= {time} + interval '{CORRELATION_S} seconds'
+      AND coalesce(u.ended_at, 'infinity') >= {time} - interval '{CORRELATION_S} seconds')"""
+
+
 _COUNT_LOST_INCARNATIONS = f"""
 WITH loss AS (
   SELECT a.job_id, a.incarnation, a.worker_id, j.toolset, coalesce(a.ended_at, clock_timestamp()) AS lost_at
@@ -79,10 +89,7 @@ WITH loss AS (
 SELECT loss.job_id, count(DISTINCT loss.incarnation)::int AS incarnations
 FROM loss
 JOIN workers w ON w.id = loss.worker_id
-WHERE NOT EXISTS (
-    SELECT FROM outages u
-    WHERE u.started_at <= loss.lost_at + interval '{CORRELATION_S} seconds'
-      AND coalesce(u.ended_at, 'infinity') >= loss.lost_at - interval '{CORRELATION_S} seconds')
+WHERE NOT {is_near_outage_sql("loss.lost_at")}
   AND NOT EXISTS (
     SELECT FROM worker_losses l
     JOIN workers o ON o.id = l.worker_id AND {_SAME_CLASS} AND loss.toolset = ANY(o.toolsets)

@@ -40,7 +40,7 @@ MAX_DUE_COUNT: Final = 10_000
 """Counting of due jobs stops here, because a larger backlog gets full-size batches anyway."""
 
 SUSPECT_RECHECK_S: Final = 60.0
-"""Recheck interval while a possible poison job waits for another one, perhaps of a different run, to end."""
+"""Recheck interval while a possible poison job waits for another one, whose cancellation sends no nudge."""
 
 NO_WORKER_RECHECK_S: Final = 600.0
 """Recheck interval for jobs without an online worker, in case the nudge sent when one joins is lost."""
@@ -50,7 +50,8 @@ PAUSED_RECHECK_S: Final = 21_600.0
 check adds about six history events and a pause can last for weeks.
 """
 
-SUSPECT: Final = "losses >= 2"
+SUSPECT_LOSSES: Final = 2
+SUSPECT: Final = f"losses >= {SUSPECT_LOSSES}"
 """SQL for a possible poison job: one that lost two workers (index `jobs_suspect`). Such jobs run one at a
 time, so that the job that crashes workers is identified and the others finish.
 """
@@ -101,6 +102,12 @@ _IS_SUSPECT_DISPATCHED = f"""
 SELECT EXISTS (SELECT 1 FROM jobs o
                WHERE o.workspace_id = $1 AND o.toolset = $2 AND o.{LIVE_JOB} AND o.{SUSPECT}
                  AND o.dispatch_id IS NOT NULL)
+"""
+
+_RUNS_WITH_WAITING_SUSPECTS = f"""
+SELECT DISTINCT o.run_id FROM jobs j
+JOIN jobs o ON o.workspace_id = j.workspace_id AND o.toolset = j.toolset
+WHERE j.id = ANY($1::uuid[]) AND o.{LIVE_JOB} AND o.{SUSPECT} AND o.dispatch_id IS NULL
 """
 
 _SELECT_SUSPECT = f"""
@@ -212,6 +219,13 @@ async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
     """Return whether the step has a pending or in-progress job."""
     # Uses the index jobs_live.
     return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
+
+
+async def nudge_waiting_suspects(conn: Connection, suspect_ids: Sequence[UUID]) -> None:
+    """Wake the runs whose possible poison jobs waited for these ones, whose attempts have just ended."""
+    # Uses the index jobs_suspect.
+    if rows := await conn.fetch(_RUNS_WITH_WAITING_SUSPECTS, suspect_ids):
+        await commands.nudge_nowait(conn, [names.run_workflow_id(row["run_id"]) for row in rows])
 
 
 @asynccontextmanager

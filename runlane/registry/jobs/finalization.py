@@ -25,6 +25,7 @@ from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.db import commands
 from runlane.db.connection import Connection, Record, encode_json
+from runlane.registry.fleet.presence import is_near_outage_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, is_optional_sql, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
@@ -180,6 +181,9 @@ ORDER BY j.id
 FOR UPDATE OF j, a
 """
 
+# An outage loses every running job. If that counted, they would all become suspects and run one at a time.
+_IS_NEAR_OUTAGE = f"SELECT {is_near_outage_sql('statement_timestamp()')}"
+
 _WRITE_JOBS = f"""
 UPDATE jobs
 SET status = v.status,
@@ -190,7 +194,7 @@ SET status = v.status,
     due_at = CASE WHEN v.status = {PENDING} THEN clock_timestamp() + v.delay ELSE jobs.due_at END,
     failures = jobs.failures + v.charged::int,
     free_attempts = jobs.free_attempts + v.free::int,
-    losses = jobs.losses + v.lost::int,
+    losses = jobs.losses + (v.lost AND NOT $11::bool)::int,
     isolated = jobs.isolated OR v.lost,
     quarantined = v.reason = '{QUARANTINED}',
     retryable = v.retryable,
@@ -352,6 +356,7 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
             [d.transition.retryable for d in decisions],
             [d.transition.reason for d in decisions],
             kept,
+            any(d.outcome is Outcome.LOST for d in decisions) and await conn.fetchval(_IS_NEAR_OUTAGE),
         )
     await conn.execute(
         _WRITE_ATTEMPTS,

@@ -1,10 +1,12 @@
 """Quarantine of jobs that crash their workers, without blaming unrelated jobs."""
 
+from datetime import timedelta
 from uuid import UUID
 
 import pytest
 
 from runlane.clients.storage import Storage
+from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.fleet.presence import begin_outage, end_outages, record_losses
 from runlane.registry.jobs.finalization import BatchEnding
@@ -121,6 +123,48 @@ async def test_loss_during_outage_does_not_count_against_job(
     await lose_three_times(driver, host, first)
 
     assert await pool.fetchval("SELECT status FROM jobs") == "pending"
+
+
+@pytest.mark.parametrize(
+    ("outage_ended", "concurrent_jobs"),
+    [(None, 5), (timedelta(0), 5), (timedelta(hours=1), 1)],
+    ids=["ongoing", "just_ended", "long_ago"],
+)
+async def test_jobs_lost_in_an_outage_do_not_become_suspects(
+    pool: Pool, workspace_id: UUID, settings: Settings, outage_ended: timedelta | None, concurrent_jobs: int
+) -> None:
+    driver, first = await create_run(pool, workspace_id, settings, BATCH)
+    await pool.execute(
+        """INSERT INTO outages (server, started_at, ended_at)
+           VALUES ('temporal', now() - interval '2 hours', now() - $1::interval)""",
+        outage_ended,
+    )
+
+    host = await driver.lose(await enroll(pool, workspace_id), first)
+    for batch in await driver.dispatch_due():
+        host = await driver.lose(host, batch.dispatch_id)
+
+    assert len(await driver.dispatch_due()) == concurrent_jobs
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["completed", "lost"])
+async def test_end_of_a_suspect_wakes_the_run_whose_suspect_waits(
+    pool: Pool, workspace_id: UUID, settings: Settings, is_lost: bool
+) -> None:
+    host = await enroll(pool, workspace_id)
+    running, batch = await create_run(pool, workspace_id, settings, RunShape())
+    await pool.execute("UPDATE targets SET value = 'other.test'")
+    waiting, unclaimed = await create_run(pool, workspace_id, settings, RunShape())
+    await waiting.finalize([unclaimed], BatchEnding.RELEASED)
+    await pool.execute("UPDATE jobs SET losses = 2")
+    assert await waiting.dispatch_due() == []
+    nudges = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = $1"
+    assert await pool.fetchval(nudges, names.run_workflow_id(waiting.run_id)) == 0
+
+    await (running.lose if is_lost else running.complete)(host, batch)
+
+    assert await pool.fetchval(nudges, names.run_workflow_id(waiting.run_id)) == 1
+    assert len(await waiting.dispatch_due()) == 1
 
 
 async def test_repeatedly_released_job_fails_as_infrastructure_error(

@@ -152,7 +152,7 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
     pool: Pool, many_finished: UUID
 ) -> None:
     """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
-    decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
+    decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)), False)
     completions = await plan(pool, finalization._COMPLETE_JOBS, [], [])
     owner, body = [uuid4()] * 3, [None] * 4
     stage = await plan(pool, staging._STAGE, *owner, None, {}, *body)
@@ -264,7 +264,7 @@ async def test_large_group_of_results_is_not_compared_with_every_running_job(
         # In a smaller table, the planner prefers a sequential scan by itself.
         await conn.execute("SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off")
         rows = await conn.fetch(
-            f"EXPLAIN {finalization._WRITE_JOBS}", ids, attempts, *[[None] * len(ids)] * 8
+            f"EXPLAIN {finalization._WRITE_JOBS}", ids, attempts, *[[None] * len(ids)] * 8, False
         )
         rows += await conn.fetch(f"EXPLAIN {finalization._COMPLETE_JOBS}", ids, attempts)
 
