@@ -318,7 +318,7 @@ services:
     command: [worker, queue]
     deploy:
       replicas: ${QUEUE_WORKERS:-1}
-    secrets: [runlane_database_system_url, runlane_llm_api_key]
+    secrets: [runlane_database_system_url, runlane_secret_keys, runlane_llm_api_key]
     # Lets a restarted worker recover the items of the crashed one at once.
     volumes: [*files, "queue-state:/var/lib/runlane"]
     # Handlers may call external services.

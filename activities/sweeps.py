@@ -31,6 +31,7 @@ from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.inventory import staleness, triage
+from runlane.inventory.sources import service as sources
 from runlane.knowledge import maintenance as knowledge
 from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import purge, recovery, retention, workers, workflow_health
@@ -137,6 +138,7 @@ class SweepActivities:
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.ADVISORIES: partial(self._each_knowledge_base, knowledge.start_sweeps),
             SweepPart.FEEDS: self._update_feeds,
+            SweepPart.SOURCES: paged(sources.find_due, sources.advance),
             SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
         }
 

@@ -39,6 +39,7 @@ from api.resources import open_resources
 from api.runs.routes import router as runs
 from api.schedules.routes import router as schedules
 from api.secrets.routes import router as secrets
+from api.sources.routes import router as sources
 from api.statistics.routes import router as statistics
 from api.streaming.routes import router as streaming
 from api.targets.routes import router as targets
@@ -59,6 +60,7 @@ _ROUTERS: Final = (
     targets,
     networks,
     projects,
+    sources,
     runs,
     imports,
     definitions,

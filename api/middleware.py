@@ -18,6 +18,7 @@ from api.cookies import is_https, load_session
 from api.resources import Resources
 from runlane.core import names
 from runlane.core.errors import Refused, TooLarge
+from runlane.inventory.sources.model import MAX_FILE_BYTES
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 
 API_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -30,10 +31,12 @@ _HSTS: Final = "max-age=31536000"
 _UPLOAD_LIMITS: Final = {
     names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
     "/v1/advisories/uploads": MAX_DOCUMENT_BYTES,
+    "/v1/sources/uploads": MAX_FILE_BYTES,
 }
 _CONSOLE_UPLOAD_LIMITS: Final = {
     f"{names.CONSOLE_PATH}/runs/import": names.MAX_IMPORT_BYTES,
     f"{names.CONSOLE_PATH}/advisories/sources/upload": MAX_DOCUMENT_BYTES,
+    f"{names.CONSOLE_PATH}/sources/upload": MAX_FILE_BYTES,
 }
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 

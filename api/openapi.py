@@ -18,6 +18,7 @@ act on the key's workspace. Errors are RFC 9457 problem documents with a stable 
 TAGS: Final = {
     "targets": "Domains, addresses and address ranges to scan.",
     "networks": "Internal networks that only their own workers can reach.",
+    "sources": "DNS providers, AWS accounts and files that list your hosts.",
     "projects": "Sets of hosts selected by rules.",
     "definitions": "Saved scan definitions.",
     "connectors": "Scan tools packaged as container images.",

@@ -18,13 +18,14 @@ from pydantic import BaseModel
 Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
-    "busy": "running in_progress redrive_requested unread new processing",
-    "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested",
+    "busy": "running in_progress redrive_requested unread new processing syncing",
+    "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
+    "synced",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "expiring unreachable moved",
+    "unlisted dangling expiring unreachable moved",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited",
-    "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded",
+    "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
 _SYMBOLS = {

@@ -35,7 +35,7 @@ NAVIGATION: Final = {
         "/inventory/urls",
         "/screenshots",
     ),
-    "Targets": ("/targets", "/related-domains", "/projects"),
+    "Targets": ("/targets", "/sources", "/related-domains", "/projects"),
     "Runs": ("/runs", "/schedules", "/definitions"),
     "Policies": ("/scope",),
     "Notifications": ("/notifications",),

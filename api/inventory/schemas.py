@@ -13,6 +13,7 @@ from api.dependencies import PageQuery
 from api.schemas import Printable, RequestModel, ResponseModel, ScopeParams
 from runlane.core.errors import Invalid
 from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
 from runlane.knowledge.queries import SubjectRow
 from runlane.workspaces.api_keys import Principal
@@ -96,6 +97,10 @@ class Host(_Entry):
     network_id: UUID | None = Field(description="The internal network, if the host is in one.")
     is_primary: bool
     enabled: bool
+    marks: list[HostMark] = Field(
+        description="`unlisted`: it is live, but no provider lists it. `dangling`: a record points nowhere. "
+        "`released`: the address has left the AWS account and is no longer scanned."
+    )
     records: dict[str, object]
     addresses: list[IPv4Address | IPv6Address]
     tags: list[str] = Field(description="The host's own tags. Those of its targets also select it.")
@@ -302,6 +307,7 @@ class EntryFilters(ScopeParams):
     product: SearchText | None = Field(None, description="Part of the service's product or `Server` header.")
     technology: SearchText | None = Field(None, description="Part of a technology's name and version.")
     title: SearchText | None = Field(None, description="Part of the service's page title.")
+    mark: HostMark | None = Field(None, description="Filter by a mark that sources gave the host.")
 
     @property
     def filters(self) -> InventoryFilter:
@@ -313,6 +319,7 @@ class EntryFilters(ScopeParams):
             product=self.product,
             technology=self.technology,
             title=self.title,
+            mark=self.mark,
             search=self.search,
         )
 

@@ -68,7 +68,7 @@ processes:
   queue:
     replicas: 1
     args: [worker, queue]
-    secrets: [database_system_url, database_direct_url, llm_api_key]
+    secrets: [database_system_url, database_direct_url, secret_keys, llm_api_key]
   scan:
     replicas: 0
     args: [worker, scan]

@@ -86,3 +86,45 @@ CREATE TABLE project_scopes (
   FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON TABLE project_scopes IS 'A project rule. An asset that matches any rule belongs to the project.';
+
+CREATE TABLE sources (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
+  name text NOT NULL CHECK (length(name) BETWEEN 1 AND 50),
+  kind text NOT NULL,
+  url text,
+  secret text,
+  zones text[] NOT NULL,
+  regions text[] NOT NULL,
+  file bytea,
+  network_id uuid,
+  create_targets boolean NOT NULL,
+  interval_hours integer NOT NULL CHECK (interval_hours > 0),
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  requested_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  item_id uuid,
+  error text,
+  warning text,
+  synced_at timestamptz,
+  hosts integer NOT NULL DEFAULT 0,
+  outside integer NOT NULL DEFAULT 0,
+  UNIQUE (workspace_id, id),
+  UNIQUE (workspace_id, name),
+  FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
+);
+
+CREATE TABLE source_records (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  source_id uuid NOT NULL,
+  name text NOT NULL,
+  type text NOT NULL,
+  value text NOT NULL,
+  path text COLLATE "C" NOT NULL,
+  is_dangling boolean NOT NULL,
+  is_released boolean NOT NULL DEFAULT false,
+  UNIQUE (source_id, name, type, value),
+  FOREIGN KEY (workspace_id, source_id) REFERENCES sources (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX source_records_by_path ON source_records (workspace_id, path);
+CREATE INDEX source_records_by_value ON source_records (value, workspace_id);

@@ -33,7 +33,7 @@ DECLARE
   tenant text[] := '{
     workspaces, permission_groups, members, sessions, sign_in_links, passwords, second_factors, internal_networks,
     api_keys, secrets, idempotency_keys, workers,
-    targets, projects, project_scopes,
+    targets, projects, project_scopes, sources, source_records,
     definition_versions, schedules, schedule_firings, pending_triggers,
     job_histories, run_targets, run_hosts, run_steps, run_needs, run_shards, dispatches, commands,
     assets, asset_addresses, asset_origins, related_domains,

@@ -130,6 +130,8 @@ target tag prod --target lab.test
 target related list
 target related accept lab-brand.test
 target network create office 10.1.0.0/16
+target source set dns --kind cloudflare --secret cloudflare --create-targets
+target source records dns --mark dangling
 work enqueue @items.json
 work list --status failed
 work release WORKER

@@ -31,6 +31,7 @@ from runlane.db.tables import (
 )
 from runlane.db.tables.inventory import OPEN_RISK
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
+from runlane.inventory.sources import marks
 from runlane.inventory.targets.selection import hosts_in, in_ranges
 from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
 from runlane.scanning.tools.records import RecordSeverity
@@ -109,6 +110,8 @@ class InventoryFilter:
     overdue: bool | None = None
     since: datetime | None = None
     """The earliest time at which a finding was first seen."""
+    mark: str | None = None
+    """A `HostMark` of the entry's host."""
     search: str | ListScope | None = None
     """A case-insensitive part of the host name or of the entry's text. See `_matches_search`.
 
@@ -142,6 +145,7 @@ class AssetRow(_EntryRow):
     network_id: UUID | None
     is_primary: bool
     enabled: bool
+    marks: list[str]
     records: dict[str, list[str]]
     addresses: list[Address]
     tags: list[str]
@@ -292,9 +296,9 @@ async def list_assets(
 
 def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:
     """Select the columns of `AssetRow` of the hosts that match a resolved filter."""
-    statement = select(*query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY)).where(
-        *_conditions(assets, workspace_id, filters)
-    )
+    statement = select(
+        *query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY, marks=marks.HOST_MARKS)
+    ).where(*_conditions(assets, workspace_id, filters))
     return statement if filters.include_gone else statement.where(assets.c.gone_at.is_(None))
 
 
@@ -489,6 +493,8 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         conditions.append(hosts_in(workspace_id, filters.search, *at_address))
     elif filters.search is not None:
         conditions.append(_matches_search(table, filters.search))
+    if filters.mark is not None:
+        conditions.append(marks.has_mark(filters.mark))
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
     if filters.run_id is not None:

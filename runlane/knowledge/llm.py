@@ -10,11 +10,11 @@ import httpx2
 import orjson
 from sqlalchemy import func, update
 
+from runlane.clients.downloads import network_deadline, read_body
 from runlane.core.proxies import find_proxy
 from runlane.db import query
 from runlane.db.connection import Pool
 from runlane.db.tables import knowledge_settings as settings
-from runlane.knowledge.downloads import network_deadline, read_body
 from runlane.knowledge.model import ModelConfig, Question
 from runlane.knowledge.operations import BUDGET_EXCEEDED, Answer
 from runlane.knowledge.session import TODAY, TOKENS_USED_TODAY

@@ -35,6 +35,7 @@ from runlane.knowledge.model import (
 )
 from runlane.knowledge.session import LABEL_PREFIX
 from runlane.work import kinds
+from runlane.work.queries import error_message
 from runlane.work.states import WorkStatus
 
 
@@ -151,14 +152,6 @@ class Passage:
 class SearchResults:
     subjects: list[SubjectRow]
     passages: list[Passage]
-
-
-def error_message(error: ColumnElement[str]) -> ColumnElement[str]:
-    """Build a SQL expression that extracts the message from a work item's stored error text.
-
-    It removes the leading error code and exception class name, and the traceback.
-    """
-    return func.substring(error, r"^(?:[\w.]+: )*([^\n]*)")
 
 
 # A source's status is derived from its work items, so it is also right after a crash, a timeout or a retry.

@@ -19,13 +19,14 @@ from runlane.db.connection import Connection
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, queries, truth, wiki
+from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, truth, wiki
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.patches import audit_change
 from runlane.knowledge.session import KnowledgeSettings, Session, find_settings
 from runlane.work import kinds, payloads
+from runlane.work.queries import error_message
 from runlane.work.states import WorkStatus
 
 MAX_URI_BYTES: Final = 2_000
@@ -188,17 +189,13 @@ async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | 
     settings = stored or KnowledgeSettings()
     own = (
         work_items.c.workspace_id == workspace_id,
-        query.any_of(
-            work_items.c.kind, [kind.name for kind in kinds.BUILT_IN_KINDS if kind is not kinds.SYNC_FEED]
-        ),
+        query.any_of(work_items.c.kind, [kind.name for kind in kinds.DOCUMENT_KINDS]),
     )
     # Counted first, so that the other numbers are final if this is 0.
     is_queued = work_items.c.status.in_([WorkStatus.RUNNABLE, WorkStatus.RUNNING])
     queued = await query.count(conn, work_items, *own, is_queued)
     failures = (
-        select(
-            *query.columns(work_items, FailedItem, reason=queries.error_message(work_dead_letters.c.error))
-        )
+        select(*query.columns(work_items, FailedItem, reason=error_message(work_dead_letters.c.error)))
         .select_from(work_items.join(work_dead_letters))
         .where(
             *own, work_items.c.status == WorkStatus.FAILED, work_dead_letters.c.epoch == work_items.c.epoch

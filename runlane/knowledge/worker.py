@@ -3,10 +3,11 @@
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from runlane.clients import downloads
 from runlane.clients.egress_policy import EgressPolicy
-from runlane.knowledge import downloads, ingestion, llm, maintenance, patches, truth, wiki
+from runlane.knowledge import ingestion, llm, maintenance, patches, truth, wiki
 from runlane.knowledge import operations as ops
-from runlane.knowledge.model import ModelConfig, Question
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, ModelConfig, Question
 from runlane.knowledge.session import Session, parse_ref, read_session, write_session
 from runlane.work import payloads
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
@@ -44,7 +45,8 @@ def register(
     async def fetch(_: CallContext, stub: payloads.SourceStub) -> ops.Received:
         parse_ref(stub.source_id, "source")  # Fail before downloading.
         return ops.Received(
-            stub, None if stub.doc_id else await downloads.download(stub.uri, policy, ca_file)
+            stub,
+            None if stub.doc_id else await downloads.download(stub.uri, policy, ca_file, MAX_DOCUMENT_BYTES),
         )
 
     async def ask(call: CallContext, question: Question) -> ops.Answer:

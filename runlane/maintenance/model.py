@@ -45,6 +45,7 @@ class SweepPart(StrEnum):
     EXPOSURES = "exposures"
     ADVISORIES = "advisories"
     FEEDS = "feeds"
+    SOURCES = "sources"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,12 @@ _ALL: Final = (
     ),
     Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
     Sweep("feeds", 10 * MINUTE, (SweepPart.FEEDS,), "Update the public feeds that an operator has loaded."),
+    Sweep(
+        "sources",
+        MINUTE,
+        (SweepPart.SOURCES,),
+        "Sync the sources of hosts that are due, and report failures.",
+    ),
     Sweep("advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch sources.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(

@@ -13,11 +13,13 @@ import structlog
 
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.backoff import pause
+from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Refused
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.inventory.scopes import resolve_scope
+from runlane.inventory.sources.sync import SourceSyncer
 from runlane.knowledge import worker as knowledge
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.processes.temporal_workers import connect_database, monitor_database
@@ -48,6 +50,8 @@ def build_functions(settings: Settings) -> WorkerFunctions:
     )
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
     FeedLoader(settings.state_dir / "feed-downloads", policy, settings.outbound_ca_file).register(functions)
+    keyring = Keyring.from_passphrases(settings.secret_key_texts)
+    SourceSyncer(keyring, policy, settings.outbound_ca_file).register(functions)
     return functions
 
 

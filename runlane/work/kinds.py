@@ -113,7 +113,9 @@ SYNC_FEED: Final = _BuiltInKind(
     name="sync_feed", payload=payloads.FeedSync, priority=1, timeout=timedelta(hours=4)
 )
 
-BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
+SYNC_SOURCE: Final = _BuiltInKind(name="sync_source", payload=payloads.SourceSync, timeout=timedelta(hours=1))
+
+DOCUMENT_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
     INGEST_SOURCE_STUB,
     TRIAGE_SOURCE,
     INGEST_METADATA,
@@ -132,6 +134,7 @@ BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
     FRESHNESS_SWEEP,
     EXECUTE_REPROCESS_JOB,
     RECONCILE_LIVING_WIKI,
-    SYNC_FEED,
 )
-"""All kinds in the specification, in its order, and the one for public feeds."""
+"""The kinds in the specification, in its order."""
+
+BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (*DOCUMENT_KINDS, SYNC_FEED, SYNC_SOURCE)

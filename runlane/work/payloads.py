@@ -144,3 +144,9 @@ class FeedSync(Payload):
     """The payload of a work item that loads a public feed. Only `runlane advisory sync` can start one."""
 
     feed: Ref
+
+
+class SourceSync(Payload):
+    """The payload of a work item that syncs a source of hosts. `runlane target source sync` starts one."""
+
+    source: Ref

@@ -363,3 +363,11 @@ async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str
     A kind is returned if none of its items is running, although one has been due for longer than `due_for`.
     """
     return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)
+
+
+def error_message(error: ColumnElement[str]) -> ColumnElement[str]:
+    """Build a SQL expression that extracts the message from a work item's stored error text.
+
+    It removes the leading error code and exception class name, and the traceback.
+    """
+    return func.substring(error, r"^(?:[\w.]+: )*([^\n]*)")

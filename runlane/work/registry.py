@@ -28,7 +28,10 @@ from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane_sdk.effects import MAX_VALUE_BYTES
 from runlane_sdk.kinds import KindSpec
 
-BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
+BUILT_IN_MODULES: Final[tuple[str, ...]] = (
+    "runlane.knowledge.handlers",
+    "runlane.inventory.sources.handlers",
+)
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
 BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}

@@ -51,6 +51,11 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         {"name": "tenants", "rules": [{"kind": "domain", "value": "x.test"}]},
     ),
     "source_id": ("POST", "/v1/advisories/sources", {"uri": "https://vendor.example.com/tenants"}),
+    "host_source_id": (
+        "PUT",
+        "/v1/sources",
+        {"name": "tenants", "kind": "list", "url": "https://example.com/tenants"},
+    ),
     "member_id": ("POST", "/v1/members", {"email": "ana@tenants.test", "group": "viewers"}),
     "permission_group_id": ("PUT", "/v1/permission-groups", {"name": "tenants", "scopes": ["runs:read"]}),
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),

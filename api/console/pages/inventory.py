@@ -54,7 +54,7 @@ from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
-_SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology")
+_SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology", "mark")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
 
@@ -87,6 +87,7 @@ _SEEN: Final = (
     Column("First seen", "first_seen", "xs", sort="created_at"),
     Column("Last seen", "last_seen", "xs"),
 )
+_MARKS: Final = Column("Marks", lambda host: list(map(Status, host.marks)), "xs")
 _SERVICE: Final = Column(
     "Service", lambda service: Link(_endpoint(service), f"/inventory/services/{service.id}")
 )
@@ -143,6 +144,7 @@ async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Col
         Column("Ports", link_ports),
         *([Column("Network", lambda row: networks.get(str(row.network_id)), "s")] if networks else []),
         *_status_columns(context, hosts, describe_status),
+        *([_MARKS] if context.is_export or any(host.marks for host in hosts) else []),
         *_SEEN,
     ]
 
@@ -316,6 +318,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         blocks,
         badges=[
             Status("excluded") if is_excluded else _presence(host.gone_at, host.stale_at),
+            *map(Status, host.marks),
             severities.counts and severities,
         ],
         actions=[

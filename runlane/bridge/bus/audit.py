@@ -87,6 +87,9 @@ class AuditAction(StrEnum):
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
     SESSION_END = "session.end"
+    SOURCE = "source.save"
+    SOURCE_REMOVE = "source.remove"
+    SOURCE_SYNC = "source.sync"
     TARGET_NETWORK = "target.network"
     TARGETS_TAG = "targets.tag"
     WORK_CANCEL = "work.cancel"

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -39,6 +39,10 @@ Search = Annotated[
     typer.Option("--search", help="Filter by an address or range, or part of a host or its details."),
 ]
 Title = Annotated[str | None, typer.Option("--title", help="Filter by part of the page title.")]
+Mark = Annotated[
+    Literal["unlisted", "dangling", "released"] | None,
+    typer.Option("--mark", help="Filter by a mark that sources gave the host."),
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +58,7 @@ _LISTS: Final = {
         "List discovered host names and IP addresses.",
         (
             Column("HOST", "value"), Column("ADDRESSES", "addresses"), Column("TAGS", "tags"),
-            Column("LAST SEEN", "last_seen"),
+            Column("MARKS", "marks"), Column("LAST SEEN", "last_seen"),
         ),
     ),
     "service": _List(
@@ -146,7 +150,19 @@ def show_host(host: HostRef, as_json: JsonFlag = False) -> None:
         return
     found["console"] = console_url(path)
     print_details(
-        found, ("id", "value", "names", "addresses", "tags", "first_seen", "last_seen", "gone_at", "console")
+        found,
+        (
+            "id",
+            "value",
+            "names",
+            "addresses",
+            "tags",
+            "marks",
+            "first_seen",
+            "last_seen",
+            "gone_at",
+            "console",
+        ),
     )
     print_section("Note", found.get("note"))
     for rows, columns in (
@@ -235,12 +251,13 @@ def _command(resource: _List) -> Callable[..., None]:
         technology: Technology = None,
         title: Title = None,
         search: Search = None,
+        mark: Mark = None,
         limit: Limit = 50,
         sort: Sort = None,
         as_json: JsonFlag = False,
     ) -> None:
         query = scope_query(scope) | {"port": [str(each) for each in port or ()]}
-        texts = without_none(product=product, technology=technology, title=title, search=search)
+        texts = without_none(product=product, technology=technology, title=title, search=search, mark=mark)
         if run is not None:
             with open_client() as client:
                 texts["run"] = client.resolve("/v1/runs", run)

@@ -104,6 +104,8 @@ from runlane.db.tables.scope import (
     project_assets,
     project_scopes,
     projects,
+    source_records,
+    sources,
     targets,
 )
 from runlane.db.tables.statistics import daily_statistics, pending_summary_runs, target_summaries
@@ -152,7 +154,7 @@ __all__ = [
     "related_domains", "run_hosts", "run_needs",
     "run_observations", "run_shards", "run_steps",
     "run_targets", "schedule_firings", "schedules", "screenshots", "second_factors", "secrets",
-    "service_coverage", "sessions", "sign_in_links",
+    "service_coverage", "sessions", "sign_in_links", "source_records", "sources",
     "target_summaries", "targets", "technologies", "tickets", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",

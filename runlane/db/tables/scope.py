@@ -103,3 +103,49 @@ project_assets = table(
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     index("project_assets_by_asset", "workspace_id, asset_id"),
 )
+
+# A system that lists hosts, such as a DNS provider.
+sources = table(
+    "sources",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("kind", sa.Text),
+    nullable("url", sa.Text),
+    nullable("secret", sa.Text),  # The name of a secret.
+    required("zones", ARRAY(sa.Text)),
+    required("regions", ARRAY(sa.Text)),
+    nullable("file", sa.LargeBinary),
+    nullable("network_id", sa.Uuid),
+    required("create_targets", sa.Boolean),
+    required("interval_hours", sa.Integer),
+    created_at(),
+    required("requested_at", Timestamp, default=NOW),  # When its latest sync was queued.
+    nullable("item_id", sa.Uuid),  # That sync's work item, until its outcome is stored here.
+    nullable("error", sa.Text),
+    nullable("warning", sa.Text),
+    nullable("synced_at", Timestamp),
+    required("hosts", sa.Integer, default="0"),
+    required("outside", sa.Integer, default="0"),  # Hosts that no target contained.
+    unique("workspace_id", "id"),
+    unique("workspace_id", "name"),
+    tenant_fk("network_id", "internal_networks"),
+)
+
+# A zone, DNS record or host that a source listed in its last complete sync.
+source_records = table(
+    "source_records",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("source_id", sa.Uuid),
+    required("name", sa.Text),
+    required("type", sa.Text),
+    required("value", sa.Text),
+    required("path", sa.Text(collation="C")),  # Of `name`, as in `assets`.
+    required("is_dangling", sa.Boolean),  # An alias for a name that is missing from the source's own zones.
+    required("is_released", sa.Boolean, default="false"),  # A cloud address that is no longer listed.
+    unique("source_id", "name", "type", "value"),
+    tenant_fk("source_id", "sources", ondelete="CASCADE"),
+    index("source_records_by_path", "workspace_id, path"),
+    index("source_records_by_value", "value, workspace_id"),
+)

@@ -95,6 +95,8 @@ UNION ALL
  WHERE network_id = $2 AND workspace_id = $1 AND revoked_at IS NULL
    AND (expires_at IS NULL OR expires_at > clock_timestamp()) LIMIT 2)
 UNION ALL
+(SELECT 'source ' || name FROM sources WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)
+UNION ALL
 (SELECT 'rate ' || id FROM rates WHERE network_id = $2 AND workspace_id = $1)
 UNION ALL
 (SELECT 'exclusion ' || id FROM exclusions WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)

@@ -17,17 +17,18 @@ from uuid import UUID
 
 from sqlalchemy import func, select
 
+from runlane.clients import downloads
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, Forbidden
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.tables import advisories, feeds
-from runlane.knowledge import downloads, exposures, maintenance, readers
+from runlane.knowledge import exposures, maintenance, readers
 from runlane.knowledge import operations as ops
 from runlane.knowledge.feeds import files, service
 from runlane.knowledge.feeds.model import FEEDS, Batch, FeedFiles, Range, Record
 from runlane.knowledge.feeds.service import FeedRow
-from runlane.knowledge.model import MalformedDocument
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, MalformedDocument
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
 from runlane.work.payloads import FeedSync
 
@@ -96,7 +97,7 @@ class FeedLoader:
         if feed.name != "cve":
             suffix = re.search(r"(?:\.(?:json|csv|tar|gz|xz|zip))+$", urlsplit(feed.source).path)
             return {feed.name + (suffix[0] if suffix else ".json"): feed.source}
-        listing = await downloads.download(feed.source, self.policy, self.ca_file)
+        listing = await downloads.download(feed.source, self.policy, self.ca_file, MAX_DOCUMENT_BYTES)
         assets = [
             each
             for release in readers.parse_json(listing.decode(errors="replace"))

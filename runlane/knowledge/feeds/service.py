@@ -14,10 +14,10 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.tables import feeds, work_dead_letters, work_items, workspaces
 from runlane.knowledge.feeds.model import FEEDS
-from runlane.knowledge.queries import error_message
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
+from runlane.work.queries import error_message
 from runlane.work.states import WorkStatus
 
 LOCK: Final = "knowledge/feeds"

@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 # The expected scopes are stated here, independently of the routes that declare them.
 SCOPE_FAMILIES = {
-    "targets": "targets projects networks related-domains",
+    "targets": "sources targets projects networks related-domains",
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from runlane.bridge.bus.audit import AuditContext
-from runlane.knowledge import downloads, maintenance, queries, service
+from runlane.knowledge import maintenance, queries, service, worker
 from runlane.knowledge.model import IngestMode, SourceRank
 from tests.support.bus.receivers import Reply, receiver
 from tests.support.knowledge.advisories import CVE, cve, kev, osv, pdf
@@ -188,7 +188,7 @@ async def test_a_pack_can_skip_formats(pipeline: Pipeline) -> None:
 async def test_downloads_are_guarded_limited_and_retried(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(downloads, "MAX_DOCUMENT_BYTES", 5_000)
+    monkeypatch.setattr(worker, "MAX_DOCUMENT_BYTES", 5_000)
     cases = {
         "/moved": (Reply(302, headers={"Location": "/missing"}), "HTTP 404", 1),
         "/metadata": (Reply(302, headers={"Location": "http://169.254.169.254/"}), "not allowed", 1),

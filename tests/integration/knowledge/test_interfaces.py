@@ -9,7 +9,7 @@ from runlane.cli.commands import advisories
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
-from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.kinds import DOCUMENT_KINDS
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, osv
@@ -79,7 +79,7 @@ async def test_commands_reach_every_kind(
         assert "CVE" not in await run("finding exposure list --exploited")
 
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
-        (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"
+        (kind.name,) for kind in DOCUMENT_KINDS
     }
     audited = await pipeline.rows("data ->> 'action', data ->> 'reason'", "outbox")
     assert {("advisory.add", None), ("advisory.patch", "unused")} <= set(audited)

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from runlane.knowledge import maintenance
-from runlane.work.kinds import BUILT_IN_KINDS, UPGRADE_INGEST_MODE
+from runlane.work.kinds import DOCUMENT_KINDS, UPGRADE_INGEST_MODE
 from runlane.work.payloads import ModeUpgrade
 from runlane.work.states import GRACE
 from tests.support.databases import Database
@@ -72,7 +72,7 @@ async def kill_worker_in_transaction(pipeline: Pipeline, database: Database, tab
     # The worker's sessions outlive it briefly, and one of them may still commit a claim.
     sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ $1"
     await until(lambda: pipeline.pool.fetchval(f"SELECT NOT EXISTS ({sessions})", "killed-worker"))
-    await pipeline.queue.expire_leases(by=max(kind.lease for kind in BUILT_IN_KINDS) + GRACE)
+    await pipeline.queue.expire_leases(by=max(kind.lease for kind in DOCUMENT_KINDS) + GRACE)
 
 
 async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, database: Database) -> None:
@@ -96,7 +96,7 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
 
     assert await pipeline.truth() == await undisturbed.truth()
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
-        (kind.name,) for kind in BUILT_IN_KINDS if kind.name != "sync_feed"
+        (kind.name,) for kind in DOCUMENT_KINDS
     }
     assert await pipeline.rows("kind, status", "work_items", "status <> 'done'") == [
         ("ingest_metadata", "failed")

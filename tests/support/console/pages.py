@@ -26,6 +26,8 @@ CONTENT: Final = {
     "/inventory/certificates": "Current shop.acme.test:443",
     "/search?q=jetty": "ci.acme.test:443",
     "/related-domains": "The certificate of shop.acme.test names www.acme-brand.test.",
+    "/sources": "registrar List of hosts",
+    "/sources/{host_source_id}": "https://example.com/hosts.txt",
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
     "/definitions": "lack httpx, katana, nmap, nuclei, subfinder.",

@@ -136,6 +136,8 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     )
     saved = await caller.http.put("/v1/definitions", json={"definition": {"name": "weekly", "jobs": steps}})
     ids["definition_id"] = saved.json()["id"]
+    listed = {"name": "registrar", "kind": "list", "url": "https://example.com/hosts.txt"}
+    ids["host_source_id"] = (await caller.http.put("/v1/sources", json=listed)).json()["id"]
     ids["network_id"] = await post("/networks", name=f"Office{label}", cidrs=["10.1.0.0/16"])
     ids["exclusion_id"] = await post(
         "/exclusions", scope={"hosts": ["old.acme.test"]}, allow_unknown_hosts=True, reason=f"Fragile{label}"

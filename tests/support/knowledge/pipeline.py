@@ -28,7 +28,7 @@ from runlane.knowledge.session import Session, write_session
 from runlane.work.claims import claim_items
 from runlane.work.completion import complete_items
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
-from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.kinds import DOCUMENT_KINDS, SYNC_FEED
 from runlane.work.model import AttemptSuccess, ClaimedItem, WorkClaimRequest
 from runlane_sdk import Function, TransientError, Writer
 from tests.support.bus.receivers import LOOPBACK
@@ -85,7 +85,7 @@ class Pipeline:
 
     async def drain(self, *, hold: Collection[str] = (), seed: int | None = None) -> None:
         """Run items of all but the `hold` kinds until none is left. Retries are immediate."""
-        leases = {kind.name: kind.lease for kind in BUILT_IN_KINDS if kind.name not in hold}
+        leases = {kind.name: kind.lease for kind in (*DOCUMENT_KINDS, SYNC_FEED) if kind.name not in hold}
         functions = self.functions
         while True:
             async with self.pool.acquire() as conn, conn.transaction():

@@ -27,7 +27,10 @@ class IntegrationSettingsUpdated(IntegrationPayload):
 
 
 class IntegrationDelivered(IntegrationPayload):
-    """An event was delivered to an integration. `cause` is the type of the delivered event."""
+    """An event was delivered to an integration. `cause` is the type of the delivered event.
+
+    For the sync of a source, the IDs are those of the source and the work item, and `cause` is `sync_source`.
+    """
 
     delivery_id: UUID
     cause: Text
@@ -40,7 +43,10 @@ class IntegrationFailed(IntegrationPayload):
 
 
 class IntegrationDeliveryFailed(IntegrationFailed):
-    """Delivery of an event failed permanently. `cause` is that event's type."""
+    """Delivery of an event failed permanently. `cause` is that event's type.
+
+    For the sync of a source, the IDs are those of the source and the work item, and `cause` is `sync_source`.
+    """
 
     delivery_id: UUID
     cause: Text

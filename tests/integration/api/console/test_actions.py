@@ -74,6 +74,10 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/projects/new", {"name": "Web", "port": "80", "tag": "blue"}, "Tags blue Open ports 80"),
     ("/projects/{project_id}/edit", {"tag": "eu"}, "Domains shop.acme.test Tags eu"),
     ("/projects/{project_id}/delete", {}, "not Shop"),
+    ("/sources/new", {"name": "logs", "kind": "certificate_transparency", "zones": "a.test"}, "Zones a.test"),
+    ("/sources/{host_source_id}/edit", {"interval_hours": "24"}, "Hours between syncs 24"),
+    ("/sources/{host_source_id}/sync", {}, "Sync started."),
+    ("/sources/{host_source_id}/delete", {}, "not registrar"),
     ("/definitions/new", {"definition": "name: dns\njobs:\n  a:\n    run: dnsprobe"}, "name: dns"),
     ("/definitions/copy?source=domain_discovery", {}, "run: nuclei"),
     ("/definitions/{definition_id}/edit", {}, "Saved version 2."),
@@ -188,7 +192,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/account/sign-out", {}, "Email or user name"),
 ]
 """In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
-UPLOADS: Final = {"/runs/import", "/advisories/sources/upload"}
+UPLOADS: Final = {"/runs/import", "/advisories/sources/upload", "/sources/upload"}
 DOWNLOADS: Final = {"/audit/export", "/report"}
 NEED_CODES: Final = {
     "/account/totp/add",

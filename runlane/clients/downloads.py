@@ -17,13 +17,12 @@ import httpx2
 
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy, ForbiddenEndpoint
 from runlane.clients.ssrf_guard import open_client
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 from runlane_sdk.errors import PermanentError, TransientError
 
 DOWNLOAD_TIMEOUT_S: Final = 120.0
 MAX_REDIRECTS: Final = 5
 
-_CODE: Final = "advisory.http"
+_CODE: Final = "download.failed"
 _NETWORK_ERRORS: Final = (
     httpx2.TransportError,
     httpcore2.NetworkError,
@@ -83,10 +82,10 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
     return bytes(body)
 
 
-async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
+async def download(url: str, policy: EgressPolicy, ca_file: str, max_bytes: int) -> bytes:
     """Download a document. See `read_body` for the errors."""
     async with open_url(url, policy, ca_file) as response:
-        return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
+        return await read_body(response, "The server", max_bytes)
 
 
 @asynccontextmanager
@@ -108,5 +107,7 @@ async def open_url(
                         return
                     url = urldefrag(urljoin(url, response.headers["location"])).url
     except (ForbiddenEndpoint, DeliveryRejected) as error:
-        raise PermanentError(f"Downloading this URL is not allowed. {error}", code="advisory.uri") from None
+        raise PermanentError(
+            f"Downloading this URL is not allowed. {error}", code="download.forbidden"
+        ) from None
     raise PermanentError(f"The server redirected more than {MAX_REDIRECTS} times.", code=_CODE)

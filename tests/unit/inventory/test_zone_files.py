@@ -1,0 +1,74 @@
+"""Zone files and lists become the records of hosts, or a clear error."""
+
+import pytest
+
+from runlane.core.errors import Invalid
+from runlane.inventory.sources.model import build_inventory
+from runlane.inventory.sources.zone_files import parse_list, parse_zone
+
+SOA = "SOA ns.corp.test. admin.corp.test. (1 60\n 60 60 60)"
+
+
+@pytest.mark.parametrize(
+    ("text", "origin"),
+    [
+        (f"@ {SOA}\r\nWWW 60 IN A 192.0.2.1 ; shop\r\n  TXT hello\r\n", "corp.test"),
+        (f"corp.test. 1 IN {SOA}\nwww.corp.test. 1 IN A 192.0.2.1", None),
+        (f"$ORIGIN .\n$TTL 1h\ncorp.test {SOA}\n$ORIGIN corp.test.\nwww A 192.0.2.1\n", None),
+        (f"$ORIGIN corp.test.\n@ {SOA}\nwww A 192.0.2.1\nk._domainkey CNAME k.mail.test.\n@ MX 1 mx\n", None),
+    ],
+)
+def test_notations_of_a_zone_give_the_same_records(text: str, origin: str | None) -> None:
+    records = build_inventory(parse_zone(text, origin)).records
+
+    assert list(records) == [("corp.test", "SOA", ""), ("www.corp.test", "A", "192.0.2.1")]
+
+
+def test_apex_alias_and_generated_names_are_hosts() -> None:
+    text = f"@ {SOA}\n@ NS ns\n@ CNAME site.vendor.test.\n$GENERATE 1-2 h$ A 192.0.2.$\n*.dev A 192.0.2.9\n"
+
+    records = build_inventory(parse_zone(text, "corp.test")).records
+
+    assert [each.name for each in records if each.is_host] == ["corp.test", "h1.corp.test", "h2.corp.test"]
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("www A 192.0.2.1\n", "zone's name is unknown"),
+        ("www.dev A 192.0.2.1\n", "zone's name is unknown"),
+        ("$INCLUDE /etc/passwd\n", "INCLUDE"),
+        ("a.test. A 192.0.2.1\nb.test. A 192.0\n", "Line 2 "),
+        ("a.test. SOA ns. admin. (1 60", "unbalanced parentheses"),
+        ("<html>\n", "Line 1 "),
+    ],
+)
+def test_invalid_zone_file_is_refused(text: str, error: str) -> None:
+    with pytest.raises(Invalid, match=error):
+        parse_zone(text, None)
+
+
+@pytest.mark.parametrize("line", ["https://a.test", "192.0.2.0/28", "a.test b.test", "-oX", "127.1"])
+def test_invalid_line_of_a_list_is_named(line: str) -> None:
+    with pytest.raises(Invalid, match="Line 2 "):
+        parse_list(f"a.test\n{line}\n")
+
+
+@pytest.mark.parametrize(
+    ("target", "is_dangling"),
+    [
+        ("removed", True),
+        ("text", True),
+        ("apps", True),
+        ("WWW", False),
+        ("a.b.apps", False),
+        ("a.delegated", False),
+        ("a.renamed", False),
+        ("site.vendor.test.", False),
+    ],
+)
+def test_alias_dangles_only_if_its_own_zone_shows_it(target: str, is_dangling: bool) -> None:
+    text = f"@ {SOA}\n@ NS ns\nwww A 192.0.2.1\n*.apps A 192.0.2.1\ntext TXT a\ndelegated NS ns.test.\n"
+    text += f"renamed DNAME other.test.\nalias CNAME {target}\n"
+
+    assert any(build_inventory(parse_zone(text, "corp.test")).records.values()) is is_dangling
