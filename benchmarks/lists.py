@@ -136,6 +136,9 @@ SELECT id, workspace, id, id, 'check-' || n % 215, 'Finding', severity, digest,
        CASE WHEN n % 7 = 0 THEN 'Upgrade' END, CASE WHEN n % 7 = 0 THEN 'affected' END, n % 7 = 0,
        (SELECT id FROM members WHERE n % 3 = 0), CASE WHEN n % 3 = 0 THEN current_date - 2 END, at, at
 FROM rows;
+INSERT INTO finding_locations (workspace_id, finding_id, asset_id, service_id, observed_id, key, first_seen,
+                               last_seen)
+SELECT workspace, id, id, id, id, digest, at, at FROM rows;
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at,
                               attributes)
 SELECT workspace, first, id, id, 'finding', true, at, jsonb_build_object('severity', severity) FROM rows;

@@ -202,6 +202,9 @@ class Finding(_HostEntry):
     reported_severity: Severity
     severity_override: Severity | None
     location: str = Field(description="The URL, `host:port` or host.")
+    hosts: list[str] = Field(description="The affected names and addresses that were scanned, up to 100.")
+    host_count: int
+    addresses: list[str] = Field(description="The addresses on which they are affected, up to 100.")
     url: str | None
     port: int | None
     protocol: str | None

@@ -172,12 +172,16 @@ CREATE TABLE ports (
   last_seen timestamptz NOT NULL,
   missed integer NOT NULL DEFAULT 0,
   closed_at timestamptz,
+  checked_at jsonb,
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, asset_id, address, port, protocol),
   CHECK (first_seen <= last_seen),
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE SET NULL (run_id)
 );
+CREATE INDEX ports_by_address ON ports (workspace_id, address);
+COMMENT ON TABLE ports IS 'A service, which is a port of an address, as one host reaches it.';
+COMMENT ON COLUMN ports.checked_at IS 'For a site whose addresses take turns: Unix times of its checks, by tool.';
 
 -- Sequential scans are off because a cached plan outlives the time when the table was small.
 CREATE FUNCTION runlane_sync_addresses(ids uuid[], has_moved boolean) RETURNS void LANGUAGE plpgsql AS $$

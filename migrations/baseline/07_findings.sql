@@ -20,7 +20,6 @@ CREATE TABLE vulnerabilities (
   status text NOT NULL DEFAULT 'open'
     CHECK (status IN ('open', 'confirmed', 'unreachable', 'resolved', 'closed', 'accepted', 'false_positive')),
   status_reason text,
-  witness jsonb CHECK (jsonb_typeof(witness) = 'object'),
   triage jsonb CHECK (jsonb_typeof(triage) = 'object'),
   first_seen timestamptz NOT NULL,
   last_seen timestamptz NOT NULL,
@@ -41,7 +40,6 @@ CREATE TABLE vulnerabilities (
   epss_score double precision CHECK (epss_score BETWEEN 0 AND 1),
   cpe text[] NOT NULL DEFAULT '{}',
   tags text[] NOT NULL DEFAULT '{}',
-  profile_key bytea,
   stale_at timestamptz,
   severity_rank integer NOT NULL GENERATED ALWAYS AS (
     array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))) STORED,
@@ -61,9 +59,7 @@ CREATE TABLE vulnerabilities (
   effective_severity text NOT NULL
     GENERATED ALWAYS AS (coalesce(severity_override, severity)) STORED,
   group_key text NOT NULL GENERATED ALWAYS AS (left(coalesce(upgrade, check_id), 250)) STORED,
-  observed_id uuid
-    GENERATED ALWAYS AS (CASE WHEN verdict IS NULL THEN id
-                              WHEN status <> 'resolved' AND status <> 'closed' THEN service_id END) STORED,
+  is_alerted boolean NOT NULL DEFAULT false,
   risk integer NOT NULL GENERATED ALWAYS AS (
     (status IN ('open', 'confirmed'))::int * 10000000 + (verdict IS DISTINCT FROM 'possible')::int * 2000000
     + is_exploited::int * 1000000
@@ -83,18 +79,58 @@ CREATE TABLE vulnerabilities (
     ON DELETE SET NULL (assignee_id)
 );
 COMMENT ON COLUMN vulnerabilities.triage IS 'Manual triage (by, reason, at); NULL if scans set the status.';
-COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 of the asset, check and location (port, URL).';
+COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 of the check and of where it was first seen.';
+COMMENT ON COLUMN vulnerabilities.asset_id IS 'The host that it is named after. `finding_locations` has all of them.';
+COMMENT ON COLUMN vulnerabilities.is_alerted IS 'Whether an event has reported this exposure as open.';
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
 CREATE INDEX vulnerabilities_by_group ON vulnerabilities (group_key, workspace_id, risk, id);
-CREATE INDEX vulnerabilities_observed ON vulnerabilities (observed_id);
+CREATE INDEX vulnerabilities_exposures ON vulnerabilities (service_id) WHERE verdict IS NOT NULL;
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);
 CREATE INDEX vulnerabilities_assigned ON vulnerabilities (assignee_id, risk, id) WHERE assignee_id IS NOT NULL;
 CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id) WHERE due_on IS NOT NULL;
 CREATE INDEX vulnerabilities_unreachable ON vulnerabilities (unreachable_at) WHERE unreachable_at IS NOT NULL;
 CREATE INDEX vulnerabilities_accepted ON vulnerabilities (accepted_until) WHERE accepted_until IS NOT NULL;
+
+CREATE TABLE finding_locations (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  finding_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  service_id uuid,
+  address inet,
+  key bytea NOT NULL,
+  site bytea,
+  url text,
+  tool_id text,
+  profile_key bytea,
+  witness jsonb CHECK (jsonb_typeof(witness) = 'object'),
+  siblings inet[] NOT NULL DEFAULT '{}',
+  observed_id uuid NOT NULL,
+  status text NOT NULL DEFAULT 'open' CHECK (status IN ('open', 'unreachable', 'resolved')),
+  status_reason text,
+  first_seen timestamptz NOT NULL,
+  last_seen timestamptz NOT NULL,
+  missed integer NOT NULL DEFAULT 0,
+  missed_at timestamptz,
+  rechecked_at timestamptz,
+  ended_at timestamptz,
+  UNIQUE NULLS NOT DISTINCT (workspace_id, asset_id, key, address),
+  CHECK ((status = 'open') = (ended_at IS NULL)),
+  FOREIGN KEY (workspace_id, finding_id) REFERENCES vulnerabilities (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON TABLE finding_locations IS 'A host that has or had a finding, on one of its addresses.';
+COMMENT ON COLUMN finding_locations.address IS 'NULL if it is unknown, or if the finding is about no port.';
+COMMENT ON COLUMN finding_locations.key IS 'SHA-256 of the check, port, path and discriminator.';
+COMMENT ON COLUMN finding_locations.site IS 'Identifies the site. Empty if no name matters, NULL for an exposure.';
+COMMENT ON COLUMN finding_locations.siblings IS 'The addresses that the host had when the finding was last seen here.';
+COMMENT ON COLUMN finding_locations.observed_id IS 'Its entry in `run_observations`: for an exposure, the service.';
+CREATE INDEX finding_locations_finding ON finding_locations (finding_id);
+CREATE INDEX finding_locations_service ON finding_locations (workspace_id, address, site, key) WHERE site IS NOT NULL;
+CREATE INDEX finding_locations_observed ON finding_locations (observed_id);
 
 CREATE TABLE finding_activity (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -114,7 +150,8 @@ BEGIN
   INSERT INTO finding_activity (workspace_id, finding_id, changes, comment)
   VALUES (NEW.workspace_id, NEW.id, jsonb_build_object('status', NEW.status),
           CASE WHEN NEW.status = 'resolved' THEN 'No longer detected.'
-               WHEN NEW.status = 'unreachable' THEN NEW.status_reason
+               WHEN NEW.status = 'unreachable'
+                 OR NEW.status = 'closed' AND NEW.status_reason IS DISTINCT FROM OLD.status_reason THEN NEW.status_reason
                WHEN NEW.status = 'closed' THEN 'It stayed unreachable. No fix was verified.'
                WHEN OLD.status = 'unreachable' THEN 'Reachable again.'
                WHEN OLD.status IN ('resolved', 'closed') THEN 'Detected again.'

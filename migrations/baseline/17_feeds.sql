@@ -56,7 +56,6 @@ CREATE TABLE service_coverage (
   service_id uuid NOT NULL,
   products jsonb NOT NULL,
   digest text NOT NULL,
-  alerted_ids uuid[] NOT NULL,
   PRIMARY KEY (workspace_id, service_id),
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
 );

@@ -82,3 +82,9 @@ async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
     """
     if ids := list(target_ids):
         await conn.execute(_LOCK_INVENTORY, ids)
+
+
+async def lock_findings(conn: Connection, workspace_ids: Iterable[UUID]) -> None:
+    """Lock the locations of these workspaces' findings, which several targets can share. Reentrant."""
+    for workspace_id in sorted(set(workspace_ids)):
+        await lock(conn, f"findings/{workspace_id}")

@@ -13,6 +13,14 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events
+from runlane.inventory.locations import (
+    Evidence,
+    LocationStatus,
+    apply_evidence,
+    at_service_sql,
+    finding_sql,
+    of_host_sql,
+)
 from runlane.inventory.observations import MergeTracker, columns
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.triage import IS_OPEN
@@ -22,11 +30,16 @@ JOIN assets a ON a.workspace_id = k.workspace_id AND a.id = k.id"""
 
 _OF_ASSET: Final = f"o.workspace_id = a.workspace_id AND {of_asset_sql('o', 'a.id')}"
 
+_LOCATIONS: Final = of_host_sql("a.workspace_id", "a.id")
+
 _AFFECTED: Final = f"""
 SELECT a.workspace_id, a.id FROM {_ASSETS}
 WHERE a.gone_at IS NOT NULL OR EXISTS (
   SELECT FROM asset_services s
-  WHERE s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.closed_at IS NOT NULL OFFSET 0)
+  WHERE s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.closed_at IS NOT NULL
+  UNION ALL
+  SELECT FROM ports p
+  WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL OFFSET 0)
 """
 
 _CLOSE_PORTS, _CLOSE_SERVICES = (
@@ -44,11 +57,6 @@ RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.clo
 # asset with every entry.
 _SERVICE_CLOSED_AT: Final = "(SELECT s.closed_at FROM asset_services s WHERE s.id = o.service_id)"
 
-_PARENT_CLOSED_AT: Final = """GREATEST(a.gone_at, (
-  SELECT s.closed_at FROM asset_services s
-  WHERE s.workspace_id = o.workspace_id AND s.asset_id = o.asset_id AND s.port = o.port
-    AND s.protocol = o.protocol))"""
-
 _CLOSE_URLS: Final = f"""
 UPDATE urls o SET gone_at = GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 FROM {_ASSETS}
@@ -56,16 +64,30 @@ WHERE {_OF_ASSET} AND o.gone_at IS NULL
   AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 """
 
+# A port also closes when its address leaves the host, which says nothing about the service.
 # A finding that a user reopened after the closure keeps its status. Matching updates exposures.
-_MARK_UNREACHABLE: Final = f"""
-UPDATE vulnerabilities o SET status = 'unreachable', unreachable_at = {_PARENT_CLOSED_AT}, triage = NULL,
-  status_reason = CASE WHEN a.gone_at IS NULL THEN 'Port ' || o.port || ' is closed.'
-                       ELSE 'The name no longer resolves.' END
-FROM {_ASSETS}
-WHERE {_OF_ASSET} AND o.{IS_OPEN} AND o.verdict IS NULL
-  AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
-RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity,
-          o.unreachable_at AS at
+_UNREACHABLE: Final = f"""
+SELECT DISTINCT ON (closed.id) a.workspace_id, a.id AS asset_id, closed.id, closed.at,
+  CASE WHEN closed.at = a.gone_at THEN 'The name no longer resolves.'
+       ELSE 'Port ' || v.port || ' is closed.' END AS reason
+FROM {_ASSETS}, LATERAL (
+  SELECT l.*, a.gone_at AS at, NULL::int AS port, NULL AS protocol
+  FROM {_LOCATIONS} l WHERE a.gone_at IS NOT NULL
+  UNION ALL
+  SELECT l.*, s.closed_at, s.port, s.protocol FROM {_LOCATIONS} l JOIN asset_services s
+    ON s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.id = coalesce(l.service_id, s.id)
+  UNION ALL
+  SELECT l.*, p.closed_at, p.port, p.protocol FROM ports p, LATERAL (
+    SELECT own.* FROM {_LOCATIONS} own WHERE own.address = p.address
+    UNION ALL SELECT shared.* FROM {at_service_sql("a", "p.address")} shared) l
+  WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL
+    AND p.address = ANY (a.addresses)
+  OFFSET 0) closed, {finding_sql("closed")} v
+WHERE closed.status = 'open' AND closed.last_seen < closed.at AND v.verdict IS NULL
+  AND (closed.port IS NULL OR (closed.port, closed.protocol) = (v.port, v.protocol))
+  AND v.status NOT IN ('resolved', 'closed')
+  AND (v.{IS_OPEN} AND (v.triage ->> 'at')::timestamptz >= closed.at) IS NOT TRUE
+ORDER BY closed.id, closed.at DESC
 """
 
 _REMOVE_TECHNOLOGIES: Final = f"""
@@ -102,9 +124,19 @@ async def cascade_closures(
     for row in await conn.fetch(_CLOSE_SERVICES, *keys):
         tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
     await conn.execute(_CLOSE_URLS, *keys)
-    for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
-        run_id = runs[row["workspace_id"], row["asset_id"]]
-        change = to_row(row, events.FindingChange)
-        tracker.events.append(events.vulnerability_changed(change, run_id, "open", "unreachable"))
+    evidence = [
+        Evidence(
+            workspace_id,
+            key,
+            runs[workspace_id, asset_id],
+            at,
+            LocationStatus.UNREACHABLE,
+            reason,
+            is_final=True,
+        )
+        for workspace_id, asset_id, key, at, reason in await conn.fetch(_UNREACHABLE, *keys)
+    ]
+    changes = await apply_evidence(conn, evidence)
+    tracker.events += changes
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
         tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.triage import IS_OPEN
 from runlane.scanning.tools.records import RecordSeverity
 
@@ -29,12 +30,10 @@ class HostName:
 
 
 _OPEN: Final = f"""
-SELECT key, v.effective_severity, count(*)
-FROM unnest($2::uuid[]) AS a (id),
-     LATERAL (SELECT service_id, effective_severity FROM vulnerabilities v
-              WHERE workspace_id = $1 AND asset_id = a.id AND {IS_COUNTED} OFFSET 0) v,
-     unnest(ARRAY[a.id, nullif(v.service_id, a.id)]) AS key
-WHERE key IS NOT NULL GROUP BY 1, 2
+SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
+FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v,
+     unnest(ARRAY[a.id, nullif(l.service_id, a.id)]) AS owner_id
+WHERE owner_id IS NOT NULL AND l.status = 'open' AND {IS_COUNTED} GROUP BY 1, 2
 """
 
 # Uses the index run_observations_severity.

@@ -16,6 +16,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import asset_services, assets, screenshots
+from runlane.inventory.locations import release_hosts
 from runlane.inventory.scopes import find_protecting_policy
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.inventory.targets.service import lock_idle_target
@@ -48,6 +49,7 @@ async def delete_asset(
     found = await query.fetch_value(conn, select(assets.c.target_id).filter_by(**key))
     target_id = require_found(found, "host", asset_id, _HINT)
     await locks.lock_inventory(conn, [target_id])  # Before the target's row, as in a merge.
+    await release_hosts(conn, workspace_id, asset_id)
     for containing_id in await list_asset_targets(conn, workspace_id, asset_id):
         await lock_idle_target(conn, workspace_id, containing_id)
     for tag in await query.fetch_value(conn, select(assets.c.tags).filter_by(**key)) or ():

@@ -45,6 +45,11 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   SELECT r.id, x.network_id, x.value, false, x.addresses FROM {_referenced_sql("assets", "asset_id")}
   UNION ALL
   SELECT r.id, a.network_id, a.value, false, a.addresses
+  FROM {_referenced_sql("vulnerabilities", "vulnerability_id")},
+    LATERAL (SELECT x.asset_id UNION SELECT asset_id FROM finding_locations WHERE finding_id = x.id) l,
+    {lookup_sql("assets", "id = l.asset_id")} a
+  UNION ALL
+  SELECT r.id, a.network_id, a.value, false, a.addresses
   FROM {_referenced_sql("asset_services", "service_id")}, {lookup_sql("assets", "id = x.asset_id")} a
   UNION ALL
   SELECT r.id, x.network_id, x.spec ->> 'host', x.asset_id IS NULL, NULL
@@ -141,7 +146,7 @@ async def locate_events(
             own = (event for event in events if event.workspace_id == workspace_id)
             candidates[each.scope].update(event for event in own if matches(each, event, ignore_scope=True))
     for scope, found in candidates.items():
-        references = {event.reference for event in found if event.reference}
+        references = {each for event in found for each in event.references}
         if not references:
             continue
         if not (resolved := await _resolve_known(conn, workspace_id, scope) if has_names else scope):
@@ -155,7 +160,7 @@ async def locate_events(
         )
         inside = {*(str(row[0]) for row in rows), *resolved.targets, *resolved.projects}
         for event in found:
-            if event.reference and event.reference[1] in inside:
+            if any(key in inside for _, key in event.references):
                 event.scopes.append(scope)
 
 

@@ -281,6 +281,8 @@ def vulnerability_changed(row: FindingChange, run_id: UUID, before: str, after: 
     """Build the event for a scan's change of a finding's status from `before` to `after`."""
     if after == "resolved":
         leaf = EVENT_CATALOG.vulnerability.resolved
+    elif after == "closed":
+        leaf = EVENT_CATALOG.vulnerability.closed
     elif after == "unreachable":
         leaf = EVENT_CATALOG.vulnerability.unreachable
     elif before == "unreachable":  # It was never announced as fixed, so it does not alert again.

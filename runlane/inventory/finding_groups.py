@@ -25,6 +25,7 @@ from runlane.inventory.queries import (
     resolve_filter,
     select_findings,
 )
+from runlane.inventory.triage import OPEN_STATUSES
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_MATCHES: Final = 10_000
@@ -123,6 +124,18 @@ async def count_findings(
         is_partial=is_cut and not _is_precounted(filters),
         **{name: dict(counted) for name, counted in facets.items()},
     )
+
+
+async def count_by_severity(conn: Connection, workspace_id: UUID) -> dict[str, int]:
+    """Count a workspace's open findings of each severity, except `possible` exposures."""
+    counts = _select_counts(workspace_id, InventoryFilter()).c
+    statement = (
+        select(counts.severity_rank, cast(func.sum(counts.findings), Integer))
+        .where(counts.status.in_(OPEN_STATUSES), counts.verdict.is_distinct_from("possible"))
+        .group_by(counts.severity_rank)
+    )
+    found = {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
+    return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
 
 
 async def list_groups(

@@ -1,20 +1,20 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Storage of findings in the `vulnerabilities` table."""
+"""Storage of the weaknesses that scans report, as findings and their locations."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
 from runlane.inventory import events, history, rechecks
+from runlane.inventory.locations import ANY_NAME, choose_hosts, has_left_sql, settle
 from runlane.inventory.observations import (
-    CheckCoverage,
     MergeJob,
     MergeTracker,
     Observation,
@@ -22,21 +22,18 @@ from runlane.inventory.observations import (
     deduplicate,
     read_ahead,
 )
-from runlane.inventory.subjects import (
-    ServiceIds,
-    filter_own_records,
-    find_services,
-    pin_assets,
-)
+from runlane.inventory.sightings import Sighting, assign_findings, describe_jobs
+from runlane.inventory.subjects import filter_own_records, pin_assets
 from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.upserts import (
     array_literal,
     assign_sql,
     entry_presence_sql,
+    presence_sql,
     to_json,
 )
 from runlane.scanning.catalog import PROBE_NAMES
-from runlane.scanning.tools.records import FindingRecord, RecordSeverity, digest
+from runlane.scanning.tools.records import FindingRecord, RecordSeverity
 
 MAX_MATCHES: Final = 100
 """Distinct matches kept per finding."""
@@ -46,11 +43,12 @@ _RECORD_COLUMNS: Final = tuple(
     for field in fields(FindingRecord)
     if field.name in vulnerabilities.c
     and field.name not in ("discriminator", "evidence", "matched_at", "reproduction")  # redacted first
+    and field.name != "url"
 )
 """The columns that are copied from record fields of the same name."""
 
-_COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint,
-  discriminator, reference_urls, profile_key, witness, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
+_COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint, url,
+  discriminator, reference_urls, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
 
 _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
@@ -94,17 +92,12 @@ FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
   LATERAL ({_matches_sql("r.matches")}) AS matched
 ORDER BY r.workspace_id, r.fingerprint
 ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
-  service_id = coalesce(excluded.service_id, v.service_id),
+  {assign_sql("v", ("service_id",), "excluded.asset_id = v.asset_id AND excluded.service_id IS NOT NULL")},
+  {assign_sql("v", ("url",), f"excluded.asset_id = v.asset_id AND {_IS_PREFERRED}")},
   {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
-  {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
-  witness = CASE WHEN NOT {_IS_PREFERRED} THEN v.witness
-                 WHEN excluded.tool_id = v.tool_id THEN coalesce(excluded.witness, v.witness)
-                 ELSE excluded.witness END,
   status = CASE WHEN {_IS_BACK} THEN 'open' ELSE v.status END,
   triage = CASE WHEN {_IS_BACK} THEN NULL ELSE v.triage END,
-  status_reason = CASE WHEN excluded.last_seen < GREATEST(v.rechecked_at, {_ENDED_AT})
-                       THEN v.status_reason END,
   unreachable_at = CASE WHEN v.unreachable_at > excluded.last_seen THEN v.unreachable_at END,
   closed_at = CASE WHEN v.closed_at > excluded.last_seen THEN v.closed_at END,
   {entry_presence_sql("v", "resolved_at")}
@@ -114,7 +107,70 @@ RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS 
           old.id IS NULL AS is_new, old.status <> v.status AS is_back, old.status AS status_before
 """
 
-_Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
+_SIGHTINGS: Final = """json_to_recordset($1::text::json) AS r (
+  workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, tcp_port int, key bytea, site bytea,
+  url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz, last_seen timestamptz,
+  run_started_at timestamptz)"""
+
+_UPSERT_LOCATIONS: Final = f"""
+INSERT INTO finding_locations AS v (workspace_id, finding_id, observed_id, asset_id, service_id, address, key,
+                                    site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen)
+SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.finding_id, a.id,
+  (SELECT id FROM asset_services
+   WHERE (workspace_id, asset_id, port, protocol) = (r.workspace_id, a.id, r.tcp_port, 'tcp')),
+  r.address, r.key, r.site, r.url, r.tool_id, r.profile_key, r.witness,
+  CASE WHEN r.address IS NULL THEN '{{}}' WHEN a.addresses <> '{{}}' THEN a.addresses ELSE ARRAY(
+    SELECT DISTINCT address FROM ports
+    WHERE workspace_id = r.workspace_id AND asset_id = a.id AND missed = 0 AND closed_at IS NULL) END,
+  r.first_seen, r.last_seen
+FROM {_SIGHTINGS}, unnest(r.asset_ids) wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+ORDER BY a.id, r.key, r.address, r.last_seen DESC
+ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
+  service_id = coalesce(excluded.service_id, v.service_id),
+  {assign_sql("v", ("tool_id", "url", "site"), _IS_PREFERRED)},
+  {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
+  {assign_sql("v", ("siblings",))},
+  witness = CASE WHEN NOT {_IS_PREFERRED} THEN v.witness
+                 WHEN excluded.tool_id = v.tool_id THEN coalesce(excluded.witness, v.witness)
+                 ELSE excluded.witness END,
+  status = CASE WHEN v.ended_at > excluded.last_seen THEN v.status ELSE 'open' END,
+  status_reason = CASE WHEN excluded.last_seen < v.rechecked_at THEN v.status_reason END,
+  {presence_sql("v", "ended_at")}
+"""
+
+# The finding has moved on from the addresses that its hosts have left. A weakness of a service is also
+# confirmed for the other hosts that still have its address.
+_UPDATE_OTHER_LOCATIONS: Final = f"""
+WITH other AS MATERIALIZED (
+  SELECT l.id, max(r.last_seen) AS at, bool_or(l.address = r.address) AS is_confirmed,
+    bool_and(l.last_seen < r.run_started_at AND {has_left_sql("l.address", "h")}) AS has_left
+  FROM {_SIGHTINGS}, LATERAL (
+    SELECT own.* FROM unnest(r.asset_ids) wanted, LATERAL (
+      SELECT * FROM finding_locations
+      WHERE (workspace_id, asset_id, key) = (r.workspace_id, wanted, r.key) OFFSET 0) own
+    UNION ALL
+    SELECT * FROM finding_locations
+    WHERE r.site = {ANY_NAME}
+      AND (workspace_id, address, site, key) = (r.workspace_id, r.address, r.site, r.key)
+    OFFSET 0) l,
+    LATERAL (SELECT * FROM assets WHERE id = l.asset_id OFFSET 0) h
+  WHERE l.finding_id = r.finding_id AND l.last_seen < r.last_seen
+  GROUP BY l.id
+), dropped AS (
+  DELETE FROM finding_locations WHERE id = ANY (ARRAY(SELECT id FROM other WHERE has_left))
+)
+UPDATE finding_locations l
+SET last_seen = o.at, missed = 0, status = 'open', status_reason = NULL, ended_at = NULL
+FROM other o
+WHERE l.id = o.id AND l.id = ANY (ARRAY(SELECT id FROM other WHERE is_confirmed AND NOT has_left))
+  AND o.at >= coalesce(l.ended_at, o.at)
+"""
+
+_END_TURN: Final = """
+UPDATE ports SET checked_at = coalesce(checked_at, '{}') || jsonb_build_object($5::text, $6::float)
+WHERE (workspace_id, asset_id, address, protocol) = ($1, $2, $3::text::inet, 'tcp')
+  AND port = (SELECT port FROM asset_services WHERE id = $4)
+"""
 
 
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -124,39 +180,38 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     was not asked to scan are skipped. Credentials in the evidence are redacted.
     """
     assets = await pin_assets(conn, jobs)
-    services = await find_services(conn, jobs)
-    coverages = rechecks.read_coverages(jobs, assets)
+    checks = await describe_jobs(conn, jobs, assets)
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         async for chunk in read_ahead(chunks([job for job in jobs if job.tool_id == tool_id], FindingRecord)):
-            seen: list[_Seen] = [
-                (digest(str(asset_id), record.key.hex()), job, record)
-                for asset_id, job, record in filter_own_records(chunk, assets, tracker)
-            ]
-            if seen:
-                ids = await _upsert(conn, seen, services, coverages, tracker)
-                await history.record_findings(conn, ((ids[key], job, record) for key, job, record in seen))
+            own = filter_own_records(chunk, assets, tracker)
+            if seen := [Sighting(checks[job.job_id], record) for _, job, record in own]:
+                await assign_findings(conn, seen, tracker)
+                rows = await _upsert(conn, seen, tracker)
+                await _upsert_locations(conn, seen, rows, tracker)
+                observed = ((rows[each.fingerprint]["id"], each.check.job, each.record) for each in seen)
+                await history.record_findings(conn, observed)
                 await tracker.flush()
-    await rechecks.apply_rechecks(conn, [job for job in jobs if job.asset_id in assets], coverages, tracker)
+    await rechecks.apply_rechecks(conn, checks, tracker)
+    for check in checks.values():
+        if check.has_deferred and (job := check.job):
+            place = (job.workspace_id, check.asset_id, check.address, job.service_id)
+            await conn.execute(_END_TURN, *place, job.tool_id, job.observed_at.timestamp())
 
 
-async def _upsert(
-    conn: Connection,
-    seen: Sequence[_Seen],
-    services: ServiceIds,
-    coverages: Mapping[UUID, CheckCoverage],
-    tracker: MergeTracker,
-) -> dict[bytes, UUID]:
-    unique = deduplicate(seen, _rank)
+async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTracker) -> dict[bytes, Record]:
+    """Store the findings, and return their rows by fingerprint."""
+    unique = deduplicate(((each.fingerprint, each.check.job, each) for each in seen), _rank)
     matches: dict[bytes, list[dict[str, str | None]]] = defaultdict(list)
-    for key, job, record in seen:
+    for each in seen:
+        job, record = each.check.job, each.record
         match = {
             "matched_at": record.matched_at,
             "evidence": record.evidence,
             "reproduction": record.reproduction,
         }
-        tracker.count_accepted(job, (key, *match.values()))
-        if job.observed_at == unique[key].newest.observed_at:
-            matches[key].append(match)
+        tracker.count_accepted(job, (record.key, *match.values()))
+        if job.observed_at == unique[each.fingerprint].newest.observed_at:
+            matches[each.fingerprint].append(match)
 
     def redact_rows() -> list[dict[str, object]]:
         return [
@@ -165,12 +220,12 @@ async def _upsert(
                 "matches": [
                     {name: text and scrub_text(text) for name, text in each.items()} for each in matches[key]
                 ],
-                **_row(observed, services, coverages),
+                **_finding_row(observed),
             }
             for key, observed in unique.items()
         ]
 
-    values = await run_in_thread(seen[0][1].workspace_id, redact_rows)
+    values = await run_in_thread(seen[0].check.job.workspace_id, redact_rows)
     rows = await conn.fetch(_UPSERT, to_json(values))
 
     def build_events() -> None:
@@ -178,10 +233,9 @@ async def _upsert(
             observed = unique[row["fingerprint"]]
             if row["is_new"]:
                 tracker.count_new(observed.oldest)
+                record = observed.record.record
                 tracker.events.append(
-                    events.vulnerability_detected(
-                        observed.oldest, row["id"], row["asset_id"], observed.record
-                    )
+                    events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], record)
                 )
             elif row["is_back"]:
                 change, run_id = to_row(row, events.FindingChange), observed.newest.run_id
@@ -192,39 +246,73 @@ async def _upsert(
                 tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
 
     tracker.defer(build_events)
-    return {row["fingerprint"]: row["id"] for row in rows}
+    return {row["fingerprint"]: row for row in rows}
 
 
-def _rank(record: FindingRecord) -> tuple[object, ...]:
+async def _upsert_locations(
+    conn: Connection, seen: Sequence[Sighting], findings: Mapping[bytes, Record], tracker: MergeTracker
+) -> None:
+    keyed = (((each.check.asset_id, each.record.key, each.address), each.check.job, each) for each in seen)
+    rows, known, causes = [], [], {}
+    for observed in deduplicate(keyed, _rank).values():
+        finding = findings[observed.record.fingerprint]
+        rows.append(_location_row(observed, finding["id"]))
+        if not finding["is_new"]:
+            known.append(rows[-1])
+            causes[finding["id"]] = (observed.newest.run_id, observed.newest.observed_at)
+    await conn.execute(_UPSERT_LOCATIONS, to_json(rows))
+    if known:
+        await conn.execute(_UPDATE_OTHER_LOCATIONS, to_json(known))
+        await choose_hosts(conn, list(causes))
+        changes = await settle(conn, causes)
+        tracker.events += changes
+
+
+def _rank(sighting: Sighting) -> tuple[object, ...]:
+    record = sighting.record
     return (list(RecordSeverity).index(record.severity), record.url or "", record.name, record.evidence or "")
 
 
-def _row(
-    observed: Observation[FindingRecord], services: ServiceIds, coverages: Mapping[UUID, CheckCoverage]
-) -> dict[str, object]:
-    record, job = observed.record, observed.newest
-    tcp_port = record.port if record.protocol == "tcp" else None
+def _finding_row(observed: Observation[Sighting]) -> dict[str, object]:
+    record, check = observed.record.record, observed.record.check
+    service = check.services.get(record.port) if record.port and record.protocol == "tcp" else None
     return {
-        **_job_columns(job, coverages.get(job.job_id)),
+        **_shared_columns(observed),
         **{name: getattr(record, name) for name in _RECORD_COLUMNS},
-        "service_id": services.get((job.asset_id, tcp_port)) if job.asset_id and tcp_port else None,
+        "asset_id": check.asset_id,
+        "service_id": service and service.id,
         "run_id": observed.oldest.run_id,
         "check_id": record.check,
         "discriminator": record.discriminator and scrub_text(record.discriminator),
         "reference_urls": record.references,
-        "first_seen": observed.oldest.observed_at,
-        "last_seen": job.observed_at,
     }
 
 
-def _job_columns(job: MergeJob, coverage: CheckCoverage | None) -> dict[str, object]:
-    key = coverage.profile_key(job.tool_id) if coverage else None
+def _location_row(observed: Observation[Sighting], finding_id: UUID) -> dict[str, object]:
+    sighting = observed.record
+    record, coverage = sighting.record, sighting.check.coverage
+    profile_key = coverage and coverage.profile_key(observed.newest.tool_id)
     return {
-        "workspace_id": job.workspace_id,
-        "asset_id": job.asset_id,
-        "tool_id": job.tool_id,
-        "profile_key": key and _bytea(key),
+        **_shared_columns(observed),
+        "finding_id": finding_id,
+        "asset_ids": sighting.asset_ids,
+        "address": sighting.address,
+        "tcp_port": record.port if record.protocol == "tcp" else None,
+        "key": _bytea(record.key),
+        "site": _bytea(sighting.site),
+        "profile_key": profile_key and _bytea(profile_key),
         "witness": (coverage and coverage.witness) or None,
+        "run_started_at": sighting.check.run_started_at,
+    }
+
+
+def _shared_columns(observed: Observation[Sighting]) -> dict[str, object]:
+    return {
+        "workspace_id": observed.newest.workspace_id,
+        "tool_id": observed.newest.tool_id,
+        "url": observed.record.record.url,
+        "first_seen": observed.oldest.observed_at,
+        "last_seen": observed.newest.observed_at,
     }
 
 

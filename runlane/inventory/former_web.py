@@ -13,6 +13,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events, history
+from runlane.inventory.locations import Evidence, LocationStatus, apply_evidence, finding_sql, of_host_sql
 from runlane.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -26,8 +27,7 @@ from runlane.inventory.subjects import PinnedAsset, find_rescans
 from runlane.inventory.triage import IS_OPEN
 
 _SERVICES: Final = """
-SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at,
-       (array_agg(job.run_id ORDER BY job.at DESC))[1] AS run_id
+SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at
 FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
   AS job (workspace_id, asset_id, port, run_id, at)
 JOIN asset_services s ON s.workspace_id = job.workspace_id AND s.asset_id = job.asset_id
@@ -44,8 +44,8 @@ RETURNING o.id, o.asset_id, o.port
 """
 
 
-def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build an UPDATE that closes the URLs, technologies or findings of services that stopped speaking HTTP.
+def _count_misses_sql(table: str, closed_at: str, condition: str) -> str:
+    """Build an UPDATE that closes the URLs or technologies of services that stopped speaking HTTP.
 
     Each scan that gets a non-HTTP response increments `missed` in the service's rows of `table`. When
     `missed` reaches `MISSES_TO_CLOSE`, the row is closed by setting the timestamp column `closed_at`.
@@ -54,7 +54,7 @@ def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: s
     scans' workspace IDs, asset IDs, ports, run IDs and times.
     """
     return f"""
-UPDATE {table} o SET {assignments}
+UPDATE {table} o SET
   missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN s.at END
 FROM ({_SERVICES}) s
 WHERE o.workspace_id = s.workspace_id AND o.{closed_at} IS NULL AND o.last_seen < s.at AND {condition}
@@ -70,18 +70,13 @@ _REMOVE_TECHNOLOGIES: Final = (
     + "RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at"
 )
 
-_MARK_UNREACHABLE: Final = (
-    _count_misses_sql(
-        "vulnerabilities",
-        "unreachable_at",
-        f"{_OF_ASSET} AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
-        f"""status = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN 'unreachable' ELSE o.status END,
-           status_reason = 'Port ' || o.port || ' no longer speaks HTTP.', rechecked_at = s.at,
-           triage = CASE WHEN o.missed + s.misses >= {MISSES_TO_CLOSE} THEN NULL ELSE o.triage END,""",
-    )
-    + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.effective_severity AS severity, "
-    "o.unreachable_at AS at, s.run_id"
-)
+_WEB_FINDINGS: Final = f"""
+SELECT job.workspace_id, l.id, job.run_id, job.at, job.port
+FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
+    AS job (workspace_id, asset_id, port, run_id, at),
+  {of_host_sql("job.workspace_id", "job.asset_id")} l, {finding_sql("l")} v
+WHERE l.status = 'open' AND l.url IS NOT NULL AND v.port = job.port AND v.{IS_OPEN}
+"""
 
 
 async def merge_former_web_services(
@@ -111,10 +106,20 @@ async def clear_web_details(
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
         if row["at"] is not None:
             tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
-    for row in await conn.fetch(_MARK_UNREACHABLE, *keys):
-        if row["at"] is not None:
-            change = to_row(row, events.FindingChange)
-            tracker.events.append(events.vulnerability_changed(change, row["run_id"], "open", "unreachable"))
+    evidence = [
+        Evidence(
+            workspace_id,
+            key,
+            run_id,
+            at,
+            LocationStatus.UNREACHABLE,
+            f"Port {port} no longer speaks HTTP.",
+            is_final=run_id in rescans,
+        )
+        for workspace_id, key, run_id, at, port in await conn.fetch(_WEB_FINDINGS, *keys)
+    ]
+    changes = await apply_evidence(conn, evidence)
+    tracker.events += changes
     if changed := [
         (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
     ]:

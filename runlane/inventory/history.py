@@ -20,6 +20,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql
 from runlane.db.crud import require_found
 from runlane.inventory.comparison import Attributes, describe_changes, flatten
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.observations import MergeJob, columns
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.triage import IS_OPEN
@@ -84,7 +85,8 @@ ON CONFLICT (run_id, entry_id) DO UPDATE SET
   observed_at = GREATEST(o.observed_at, excluded.observed_at)
 """
 
-# An entry is missing if it, its service or its asset has been missed. Being seen in the same run wins.
+# An entry is missing if it, its service or its asset has been missed, and for a finding no other host
+# still has it. Being seen in the same run wins.
 _RECORD_ABSENCES: Final = f"""
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
 SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
@@ -105,10 +107,11 @@ CROSS JOIN LATERAL (
   WHERE s.workspace_id = job.workspace_id AND {of_asset_sql("s", "a.id")}
     AND (a.is_missing OR s.missed > 0 OR s.closed_at IS NOT NULL)
   UNION ALL
-  SELECT v.id, 'finding' FROM vulnerabilities v LEFT JOIN asset_services s ON s.id = v.service_id
-  WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "a.id")}
-    AND (a.is_missing OR s.missed > 0 OR v.missed > 0
-         OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL)
+  SELECT v.id, 'finding' FROM {of_host_sql("job.workspace_id", "a.id")} l CROSS JOIN {finding_sql("l")} v
+  WHERE v.missed > 0 OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL
+    OR (a.is_missing OR (SELECT missed > 0 FROM asset_services WHERE id = l.service_id)) AND NOT EXISTS (
+      SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.asset_id <> a.id AND o.status = 'open'
+        AND (a.is_missing OR o.address <> l.address) OFFSET 0)
   OFFSET 0
 ) entry
 WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o
@@ -213,8 +216,8 @@ async def get_attributes(
 _UNCHECKED: Final = f"""
 SELECT v.effective_severity, count(DISTINCT v.id) FROM {run_assets_sql("$2")} a
 JOIN job_histories h ON h.id = $2 AND h.kind <> 'import'
-JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
-WHERE h.workspace_id = $1 AND v.{IS_OPEN}
+CROSS JOIN {of_host_sql("$1", "a.id")} l CROSS JOIN {finding_sql("l")} v
+WHERE h.workspace_id = $1 AND l.status = 'open' AND v.{IS_OPEN}
   AND (v.check_id ^@ (v.tool_id || ':')) IS NOT TRUE  -- a tool's imported raw output, which no scan rechecks
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at

@@ -105,14 +105,18 @@ def list_mentions(record: HttpRecord) -> Iterator[tuple[OriginKind, Iterable[str
     """Yield the unvalidated names of a response's certificate, of each redirect and of its links."""
     if record.tls:
         yield OriginKind.CERTIFICATE, record.tls.names, None
-    location = record.headers.get("location") if record.status // 100 == 3 else None
-    links = (location, *(hop.url for hop in record.redirects), record.final_url, record.next_url)
-    urls = [url for link in links if link and (url := parse_url(record.url).join(link))]
+    base, names = parse_url(record.url), list(record.names)
+    links = [*(hop.url for hop in record.redirects), record.final_url, record.next_url]
+    if record.status // 100 == 3:
+        links.insert(0, record.headers.get("location"))
+    elif "location" in record.headers and (linked := base.join(record.headers["location"])):
+        names.append(linked.host)
+    urls = [url for link in links if link and (url := base.join(link))]
     sign_ins = {url.host for url in urls if _SIGN_IN.search(url.query)}
     hosts = dict.fromkeys(url.host for url in urls if url.host != record.host)
     for host in hosts:
         yield OriginKind.REDIRECT, [host], Doubt.SIGN_IN if host in sign_ins else None
-    yield OriginKind.LINK, [name for name in record.names if name not in hosts], None
+    yield OriginKind.LINK, [name for name in names if name not in hosts], None
 
 
 def _doubt_domain(domain: str) -> Doubt | None:

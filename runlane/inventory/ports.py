@@ -49,6 +49,7 @@ from runlane.scanning.tools.records import PortRecord
 MAX_COPIED_RECORDS: Final = 250_000
 """The most records that one port scan may give to the other assets on its address, in total."""
 
+# A port that moves with its name to another address, as on a CDN, is no news.
 _UPSERT_PORTS: Final = f"""
 WITH merged AS (
   INSERT INTO ports AS p (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
@@ -63,7 +64,13 @@ WITH merged AS (
   RETURNING p.workspace_id, p.asset_id, p.address, p.port, p.protocol, p.last_seen AS at,
             old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND p.closed_at IS NULL AS is_back
 )
-SELECT * FROM merged WHERE is_new OR is_back
+SELECT m.*, EXISTS (
+  SELECT FROM ports o, assets a
+  WHERE (o.workspace_id, o.asset_id, o.port, o.protocol) = (m.workspace_id, m.asset_id, m.port, m.protocol)
+    AND a.id = o.asset_id AND o.closed_at IS NULL AND o.first_seen < m.at AND o.address <> m.address
+    AND (a.addresses = '{{}}' OR o.address <> ALL (a.addresses))
+  OFFSET 0) AS has_moved
+FROM merged m WHERE is_new OR is_back
 """
 
 # Only the tool that reported a version can withdraw it. Valkey also presents itself as Redis.
@@ -286,12 +293,11 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
     def build_events() -> None:
         for row in rows:
             change = to_row(row, events.PortChange)
-            if not row["is_new"]:
-                tracker.events.append(events.port_opened(change))
-                continue
             job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
-            tracker.count_new(job)
-            tracker.events.append(events.port_opened(change, job.run_id))
+            if row["is_new"]:
+                tracker.count_new(job)
+            if not row["has_moved"]:
+                tracker.events.append(events.port_opened(change, job.run_id if row["is_new"] else None))
 
     tracker.defer(build_events)
 

@@ -6,7 +6,7 @@ from datetime import date, datetime
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true, tuple_
+from sqlalchemy import ColumnElement, FromClause, and_, case, cast, func, literal_column, select, true, tuple_
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Text
 
@@ -18,6 +18,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_pa
 from runlane.db.tables import (
     asset_services,
     assets,
+    finding_locations,
     http_responses,
     members,
     ports,
@@ -30,6 +31,7 @@ from runlane.db.tables import (
     vulnerabilities,
 )
 from runlane.db.tables.inventory import OPEN_RISK
+from runlane.inventory.locations import affected_sql
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.targets.selection import hosts_in, in_ranges
@@ -210,6 +212,10 @@ class FindingRow(_EntryRow):
     severity_override: str | None
     location: str
     """The URL, `host:port` or host."""
+    hosts: list[str]
+    """The first `locations.MAX_LISTED` of the affected hosts. `addresses` has the same limit."""
+    host_count: int
+    addresses: list[str]
     url: str | None
     port: int | None
     protocol: str | None
@@ -346,6 +352,7 @@ def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: Colu
         reported_severity=v.severity,
         assignee=ASSIGNEE,
         is_overdue=is_overdue(vulnerabilities),
+        **{name: literal_column(sql) for name, sql in affected_sql("vulnerabilities").items()},
     )
     conditions = _conditions(vulnerabilities, workspace_id, filters)
     conditions += facet_conditions(vulnerabilities, workspace_id, filters).values()
@@ -354,7 +361,10 @@ def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: Colu
     if filters.cve is not None:
         conditions.append(v.cve.contains([filters.cve.upper()]))
     if filters.service_id is not None:
-        conditions.append(v.service_id == filters.service_id)
+        host = select(asset_services.c.asset_id).filter_by(id=filters.service_id).scalar_subquery()
+        conditions.append(
+            _has_location(finding_locations.c.service_id == filters.service_id, assets.c.id == host)
+        )
     if filters.group is not None:
         conditions.append(v.group_key == filters.group)
     if filters.since is not None:
@@ -486,17 +496,21 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
+    if table is vulnerabilities:
+        at_address = [_is_found_in]
     conditions = [hosts_in(workspace_id, filters.scope, *at_address)]
     if filters.asset_id is not None:
         conditions.append(assets.c.id == filters.asset_id)
     if isinstance(filters.search, ListScope):
         conditions.append(hosts_in(workspace_id, filters.search, *at_address))
-    elif filters.search is not None:
-        conditions.append(_matches_search(table, filters.search))
     if filters.mark is not None:
         conditions.append(marks.has_mark(filters.mark))
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
+    if table is vulnerabilities and (filters.scope or conditions[1:]):
+        conditions = [_has_location(*conditions)]
+    if isinstance(filters.search, str):
+        conditions.append(_matches_search(table, filters.search))
     if filters.run_id is not None:
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [
@@ -518,6 +532,27 @@ def _listens_in(ranges: Sequence[str]) -> query.Condition:
     return services.address.is_(None) | in_ranges(services.address, ranges) | found.offset(0).exists()
 
 
+def _is_found_in(ranges: Sequence[str]) -> query.Condition:
+    """Match the locations in these ranges, and not those on their host's other addresses."""
+    return finding_locations.c.address.is_(None) | in_ranges(finding_locations.c.address, ranges)
+
+
+def _has_location(*conditions: query.Condition) -> query.Condition:
+    """Match the findings that have a location whose host meets `conditions`, which refer to `assets`.
+
+    An open finding does not match by the locations that are clear.
+    """
+    place, v = finding_locations.c, vulnerabilities.c
+    return (
+        select(place.id)
+        .join_from(finding_locations, assets, _references(finding_locations, "asset_id", assets))
+        .where(place.workspace_id == v.workspace_id, place.finding_id == v.id, *conditions)
+        .where((place.status == query.inline("open")) | (v.risk < OPEN_RISK))
+        .correlate(vulnerabilities)
+        .exists()
+    )
+
+
 def _matches_search(table: FromClause, text: str) -> query.Condition:
     """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
     searched = (column for column in table.c if column.name in _SEARCHED)
@@ -536,6 +571,10 @@ def _matches_search(table: FromClause, text: str) -> query.Condition:
                 _references(asset_services, "asset_id", assets), _matches_search(asset_services, text)
             ).exists()
         )
+    if table is vulnerabilities:
+        return match | _has_location(
+            _contains(func.concat_ws(" ", assets.c.value, finding_locations.c.address, type_=Text), text)
+        )
     return match
 
 
@@ -546,8 +585,13 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
         seen = select(url_observations.c.url_id)
     else:
         seen = select(run_observations.c.entry_id).where(run_observations.c.is_present)
-    entry_id = table.c.observed_id if table is vulnerabilities else table.c.id
-    return entry_id.in_(seen.filter_by(workspace_id=workspace_id, run_id=run_id))
+    seen = seen.filter_by(workspace_id=workspace_id, run_id=run_id)
+    if table is not vulnerabilities:
+        return table.c.id.in_(seen)
+    # A run sees an exposure by seeing its service.
+    is_current = table.c.verdict.is_(None) | table.c.resolved_at.is_(None) & table.c.closed_at.is_(None)
+    places = finding_locations.c
+    return and_(is_current, table.c.id.in_(select(places.finding_id).where(places.observed_id.in_(seen))))
 
 
 def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The status of a known finding that a scan did not report again.
+"""The evidence about a finding's location at which a scan did not report it again.
 
 It is resolved only on proof: its check was conclusively negative, and the scan saw the same application as
 when the finding was seen. It is unreachable if its service has gone. Otherwise it stays open, with a reason.
@@ -7,30 +7,34 @@ when the finding was seen. It is unreachable if its service has gone. Otherwise 
 Source: `docs/adr/0036-resolve-only-on-proof.md`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Final
 from uuid import UUID
 
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.inventory import events
+from runlane.inventory.locations import (
+    ANY_NAME,
+    Evidence,
+    LocationStatus,
+    apply_evidence,
+    at_service_sql,
+    finding_sql,
+    has_left_sql,
+    of_host_sql,
+)
 from runlane.inventory.observations import (
-    MISSES_TO_CLOSE,
     CheckCoverage,
     MergeJob,
     MergeTracker,
     can_prove_absence,
-    check_coverage,
     columns,
     inconclusive_urls,
 )
-from runlane.inventory.planner_statistics import of_asset_sql
-from runlane.inventory.subjects import PinnedAsset
-from runlane.inventory.triage import IS_UNSETTLED, FindingStatus
-from runlane.inventory.upserts import to_json
+from runlane.inventory.sightings import CheckJob
+from runlane.inventory.triage import IS_UNSETTLED
 from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, ORDINARY, finding_key
 
@@ -39,9 +43,15 @@ _MAX_REASON_LENGTH: Final = 1_000
 
 @dataclass(frozen=True, slots=True)
 class _Finding:
+    """A finding at one location."""
+
     job_id: UUID
     id: UUID
-    asset_id: UUID
+    location_id: UUID
+    is_of_service: bool
+    """Whether the weakness depends on no name."""
+    lost_address: str | None
+    """The location's address, if it has left the host and the job's address did not take its place."""
     service_id: UUID | None
     check_id: str
     port: int | None
@@ -67,113 +77,82 @@ class _Finding:
 class _Recheck:
     """One job's evidence about one finding. `status` is None if the job says nothing about it."""
 
-    status: FindingStatus | None
+    status: LocationStatus | None
     reason: str | None = None
 
 
+# A job speaks for its own address and for those that its host has left, and for a service's other hosts.
+# It does not speak for a former address that it served beside without being affected, or while it has a
+# finding of its own.
 # A retest also needs evidence about a finding that is accepted or was resolved by hand.
-# OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
 _UNREPORTED: Final = f"""
-SELECT job.id AS job_id, v.id, v.asset_id, v.service_id, v.check_id, v.port, v.protocol, v.url, v.tags,
-  v.profile_key, v.witness, (SELECT rescan_of FROM job_histories WHERE id = job.run_id) AS rescan_of
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::timestamptz[])
-  AS job (id, workspace_id, asset_id, run_id, tool_id, observed_at)
-CROSS JOIN LATERAL (
-  SELECT * FROM vulnerabilities v
-  WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")}
-  OFFSET 0) v
-WHERE v.tool_id = job.tool_id AND v.last_seen < job.observed_at
-  AND (v.{IS_UNSETTLED} OR v.id = (SELECT rescan_of FROM job_histories WHERE id = job.run_id))
-ORDER BY job.observed_at, job.id
+SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of_service, l.service_id,
+  v.check_id, v.port, v.protocol, l.url, v.tags, l.profile_key, l.witness, h.rescan_of,
+  CASE WHEN l.address <> job.address AND coalesce(
+    (SELECT o.finding_id <> l.finding_id OR o.last_seen >= job.observed_at OR o.ended_at < l.last_seen IS TRUE
+     FROM finding_locations o
+     WHERE (o.workspace_id, o.asset_id, o.key, o.address) = (l.workspace_id, l.asset_id, l.key, job.address)),
+    job.address = ANY (l.siblings)) THEN host(l.address) END AS lost_address
+FROM unnest($1::uuid[], $2::uuid[], $3::text[]::inet[], $4::uuid[], $5::text[], $6::timestamptz[])
+    AS job (id, asset_id, address, run_id, tool_id, observed_at),
+  LATERAL (SELECT * FROM assets WHERE id = job.asset_id OFFSET 0) a,
+  LATERAL (SELECT * FROM job_histories WHERE id = job.run_id OFFSET 0) h,
+  LATERAL (
+    SELECT own.* FROM {of_host_sql("a.workspace_id", "a.id")} own
+    WHERE own.last_seen < job.observed_at AND (own.address IS NULL OR own.address = job.address
+      OR own.last_seen < h.created_at AND {has_left_sql("own.address", "a")})
+    UNION ALL
+    SELECT shared.* FROM {at_service_sql("a", "job.address")} shared WHERE shared.last_seen < job.observed_at
+  ) l,
+  {finding_sql("l")} v
+WHERE l.tool_id = job.tool_id AND (v.{IS_UNSETTLED} AND l.status <> 'resolved' OR v.id = h.rescan_of)
 """
 
 _RECORD_PASSED: Final = """
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
                               observed_at)
-VALUES ($1, $2, $3, $4, 'finding', false, jsonb_build_object('is_rechecked', true), $5)
+SELECT $1, $2, $3, $4, 'finding', false, jsonb_build_object('is_rechecked', true), $5
+WHERE NOT EXISTS (
+  SELECT FROM finding_locations l WHERE finding_id = $3 AND CASE status
+    WHEN 'resolved' THEN status_reason IS NOT NULL
+    WHEN 'unreachable' THEN NOT EXISTS (
+      SELECT FROM finding_locations WHERE finding_id = $3 AND address = l.address AND status = 'resolved')
+    ELSE true END)
 ON CONFLICT (run_id, entry_id) DO UPDATE SET attributes = run_observations.attributes || excluded.attributes
 """
 
-# Each finding's latest evidence decides. Accepted and false positive findings keep their status.
-_STATUS: Final = f"""CASE
-  WHEN NOT v.{IS_UNSETTLED} THEN v.status
-  WHEN r.status = 'open' AND v.unreachable_at < r.at THEN 'open'
-  WHEN r.status <> 'open' AND v.missed + r.misses >= {MISSES_TO_CLOSE} THEN r.status
-  ELSE v.status END"""
 
-_APPLY: Final = f"""
-WITH latest AS (
-  SELECT DISTINCT ON (id) workspace_id, id, run_id, at, status, reason,
-    sum(misses) OVER (PARTITION BY id)::int AS misses
-  FROM json_to_recordset($1::text::json)
-    AS r (workspace_id uuid, id uuid, run_id uuid, at timestamptz, status text, reason text, misses int)
-  ORDER BY id, at DESC, misses DESC
-), updated AS (
-  UPDATE vulnerabilities v
-  SET missed = v.missed + r.misses * (v.{IS_UNSETTLED})::int, status = {_STATUS},
-      triage = CASE WHEN {_STATUS} = v.status THEN v.triage END,
-      resolved_at = CASE WHEN {_STATUS} = 'resolved' THEN coalesce(v.resolved_at, r.at) END,
-      unreachable_at = CASE WHEN {_STATUS} = 'unreachable' THEN coalesce(v.unreachable_at, r.at) END,
-      status_reason = CASE WHEN r.status IS NULL AND v.status = 'unreachable' THEN v.status_reason
-                           ELSE r.reason END,
-      rechecked_at = GREATEST(v.rechecked_at, r.at)
-  FROM latest r
-  WHERE v.workspace_id = r.workspace_id AND v.id = r.id
-  RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, r.at, r.run_id,
-            v.status, old.status AS before
-)
-SELECT * FROM updated WHERE status <> before
-"""
-
-
-def read_coverages(jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset]) -> dict[UUID, CheckCoverage]:
-    """Return the valid coverages by job ID."""
-    return {
-        job.job_id: coverage
-        for job in jobs
-        if job.asset_id and job.asset_id in assets and (coverage := check_coverage(job.coverage))
-        if coverage.host in assets[job.asset_id].hosts
-    }
-
-
-async def apply_rechecks(
-    conn: Connection, jobs: Sequence[MergeJob], coverages: Mapping[UUID, CheckCoverage], tracker: MergeTracker
-) -> None:
+async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], tracker: MergeTracker) -> None:
     """Update the findings that these jobs' tools reported earlier, but not this time.
 
     A status changes after `MISSES_TO_CLOSE` scans. Somebody is waiting for a rescan or retest, so one of
     those is enough.
     """
-    by_id = {job.job_id: job for job in jobs}
-    keys = [(j.job_id, j.workspace_id, j.asset_id, j.run_id, j.tool_id, j.observed_at) for j in jobs]
-    rows: list[dict[str, UUID | datetime | str | int | None]] = []
+    keys = [
+        (key, each.asset_id, each.address, each.job.run_id, each.job.tool_id, each.job.observed_at)
+        for key, each in checks.items()
+    ]
+    evidence, passed = [], []
     for finding in await query.fetch_all(conn, _UNREPORTED, _Finding, *columns(keys)) if keys else ():
-        job = by_id[finding.job_id]
-        recheck = _judge(finding, job, coverages.get(job.job_id))
-        if recheck is None:
+        check = checks[finding.job_id]
+        job, recheck = check.job, _judge(finding, check.job, check.coverage)
+        if recheck is None or (check.is_site_only and finding.is_of_service):
             continue
-        is_miss = recheck.status in (FindingStatus.RESOLVED, FindingStatus.UNREACHABLE)
-        if not is_miss and finding.rescan_of not in (None, finding.id, finding.asset_id):
+        if finding.lost_address:
+            reason = f"{check.host} no longer has the address {finding.lost_address}."
+            recheck = _Recheck(LocationStatus.UNREACHABLE, reason)
+        is_miss = recheck.status in (LocationStatus.RESOLVED, LocationStatus.UNREACHABLE)
+        if not is_miss and finding.rescan_of not in (None, finding.id, check.asset_id):
             continue  # The retest of another finding
-        if recheck.status is FindingStatus.RESOLVED and finding.rescan_of == finding.id:
-            ids = (job.workspace_id, job.run_id, finding.id, finding.asset_id)
-            await conn.execute(_RECORD_PASSED, *ids, job.observed_at)
-        rows.append(
-            {
-                "workspace_id": job.workspace_id,
-                "id": finding.id,
-                "run_id": job.run_id,
-                "at": job.observed_at,
-                "status": recheck.status,
-                "reason": recheck.reason and scrub_text(recheck.reason[:_MAX_REASON_LENGTH]),
-                "misses": is_miss * (MISSES_TO_CLOSE if finding.rescan_of else 1),
-            }
-        )
-    for row in await conn.fetch(_APPLY, to_json(rows)) if rows else ():
-        change = query.to_row(row, events.FindingChange)
-        tracker.events.append(
-            events.vulnerability_changed(change, row["run_id"], row["before"], row["status"])
-        )
+        if recheck.status is LocationStatus.RESOLVED and finding.rescan_of == finding.id:
+            passed.append((job.workspace_id, job.run_id, finding.id, check.asset_id, job.observed_at))
+        text = recheck.reason and scrub_text(recheck.reason[:_MAX_REASON_LENGTH])
+        source = (job.workspace_id, finding.location_id, job.run_id, job.observed_at)
+        evidence.append(Evidence(*source, recheck.status, text, is_final=finding.rescan_of is not None))
+    changes = await apply_evidence(conn, evidence)
+    tracker.events += changes
+    for arguments in set(passed):
+        await conn.execute(_RECORD_PASSED, *arguments)
 
 
 def _judge(finding: _Finding, job: MergeJob, coverage: CheckCoverage | None) -> _Recheck | None:
@@ -188,7 +167,7 @@ def _judge(finding: _Finding, job: MergeJob, coverage: CheckCoverage | None) -> 
         return None
     if can_prove_absence(job) and finding.check_id in coverage.ruled_out:
         return _Recheck(
-            FindingStatus.UNREACHABLE, "The service has gone, or it refuses the scanner's address."
+            LocationStatus.UNREACHABLE, "The service has gone, or it refuses the scanner's address."
         )
     has_run = (is_port and finding.check_id in coverage.checks) or (
         has_profile and (not coverage.tags or not set(coverage.tags).isdisjoint(finding.tags))
@@ -202,10 +181,10 @@ def _judge(finding: _Finding, job: MergeJob, coverage: CheckCoverage | None) -> 
     if not is_negative:
         reason = job.error or "The latest run did not repeat the check, or got no recognizable response."
     elif (difference := _compare(finding, job, coverage)) is None:
-        return _Recheck(FindingStatus.RESOLVED)
+        return _Recheck(LocationStatus.RESOLVED)
     else:
         reason = f"The check no longer matches, but this may be another application: {difference}."
-    return _Recheck(FindingStatus.OPEN if job.reachable and coverage.port else None, reason)
+    return _Recheck(LocationStatus.OPEN if job.reachable and coverage.port else None, reason)
 
 
 def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str | None:

@@ -27,7 +27,7 @@ FOR KEY SHARE OF t
 """
 
 _PIN_ASSETS: Final = f"""
-SELECT a.workspace_id, a.id, a.value, a.addresses,
+SELECT a.workspace_id, a.id, a.value, a.network_id, a.addresses,
   (SELECT t.value FROM {containing_sql("a")} t WHERE t.kind = 'domain' ORDER BY t.path LIMIT 1) AS domain
 FROM assets a
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON a.workspace_id = s.workspace_id AND a.id = s.id
@@ -79,6 +79,7 @@ class PinnedAsset:
     """An asset whose row is locked against deletion until the transaction ends."""
 
     value: str
+    network_id: UUID | None
     addresses: frozenset[str]
     """The most recently resolved addresses, or the asset itself if it is one. Empty if unresolved."""
     hosts: frozenset[str]
@@ -123,10 +124,11 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
     if port_scans := groups.get(Category.PORTS_SCANNER):
         ids.update(row["target_id"] for row in await fetch_sharing_assets(conn, port_scans))
     await locks.lock_inventory(conn, ids)
+    await locks.lock_findings(conn, (job.workspace_id for job in groups.get(Category.VULNERABILITIES, ())))
 
 
 async def fetch_sharing_assets(conn: Connection, jobs: Sequence[HasSubject]) -> list[Record]:
-    """Return the `job_id`, `id`, `target_id` and `value` of the other assets that these port scans serve."""
+    """Return the `job_id`, `id`, `target_id` and `value` of the other assets that these jobs serve."""
     return await _fetch(conn, _SHARING_ASSETS, [(job.workspace_id, job.job_id) for job in jobs])
 
 
@@ -144,7 +146,7 @@ async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, P
 
 def _asset(row: Record) -> PinnedAsset:
     addresses = frozenset(normalize_host(str(address)) for address in row["addresses"])
-    return PinnedAsset(row["value"], addresses, addresses | {row["value"]}, row["domain"])
+    return PinnedAsset(row["value"], row["network_id"], addresses, addresses | {row["value"]}, row["domain"])
 
 
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:

@@ -31,7 +31,8 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Page, PageRequest, fetch_page
-from runlane.db.tables import finding_activity, members, service_coverage, vulnerabilities
+from runlane.db.tables import finding_activity, members, vulnerabilities
+from runlane.inventory.locations import discard_evidence
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
@@ -147,12 +148,13 @@ async def update_findings(
     if changed := [key for key, difference in differences.items() if difference]:
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
         await query.execute(conn, statement.values(values | {"last_open_severity": _LAST_OPEN_SEVERITY}))
+        if "status" in changes:
+            await discard_evidence(conn, changed)
     entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
-    for row, difference in entries:
-        if row["upgrade"] and _is_raised(row, difference):  # Only exposures that alerted report their end.
-            own = update(service_coverage).filter_by(workspace_id=workspace_id, service_id=row["service_id"])
-            alerted_ids = func.array_append(service_coverage.c.alerted_ids, row["id"])
-            await query.execute(conn, own.values(alerted_ids=alerted_ids))
+    # Only exposures that alerted report their end.
+    if raised := [row["id"] for row, difference in entries if row["upgrade"] and _is_raised(row, difference)]:
+        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, raised))
+        await query.execute(conn, statement.values(is_alerted=True))
     text = "\n".join(filter(None, (reason, comment))) or None
     await conn.execute(
         _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
@@ -219,6 +221,7 @@ async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID], days:
 
 async def _change_status(conn: Connection, statement: str, locked: Sequence[Record]) -> list[UUID]:
     rows = await conn.fetch(statement, [row["id"] for row in locked])
+    await discard_evidence(conn, [row["id"] for row in rows if row["status"] == FindingStatus.OPEN])
     leaves = EVENT_CATALOG.vulnerability
     by_status = {
         "open": leaves.reopened,
@@ -252,11 +255,7 @@ _CHANGED: Final = """
 WHERE v.id = ANY($1::uuid[])
 RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, status,
           statement_timestamp() AS at,
-          verdict IS NULL OR verdict <> 'possible' AND NOT EXISTS (
-            SELECT FROM service_coverage c
-            WHERE c.workspace_id = v.workspace_id AND c.service_id = v.service_id
-              AND v.id <> ALL (c.alerted_ids)
-          ) AS is_announced
+          verdict IS NULL OR verdict <> 'possible' AND is_alerted AS is_announced
 """
 
 _EXPIRE: Final = f"""
@@ -265,11 +264,14 @@ SET accepted_until = NULL, triage = NULL, (status, resolved_at, unreachable_at, 
   SELECT next, CASE next WHEN 'resolved' THEN statement_timestamp() END,
     CASE next WHEN 'unreachable' THEN statement_timestamp() END,
     CASE next WHEN 'unreachable' THEN 'The service has gone.' END
-  FROM assets a LEFT JOIN asset_services s ON s.id = v.service_id,
-    LATERAL (SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
-                         WHEN v.last_seen < GREATEST(a.gone_at, s.closed_at) THEN 'unreachable'
-                         ELSE 'open' END AS next) g
-  WHERE a.id = v.asset_id)
+  FROM (
+    SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
+                WHEN bool_and(l.status = 'unreachable'
+                              OR v.last_seen < GREATEST(a.gone_at, s.closed_at) IS TRUE)
+                THEN 'unreachable' ELSE 'open' END AS next
+    FROM finding_locations l JOIN assets a ON a.id = l.asset_id
+    LEFT JOIN asset_services s ON s.id = l.service_id
+    WHERE l.finding_id = v.id AND l.status <> 'resolved') g)
 {_CHANGED}"""
 
 _CLOSE: Final = f"""
@@ -284,7 +286,7 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     statement = (
         select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
         .add_columns(v.status, v.accepted_until, v.due_on, v.severity_override)
-        .add_columns(v.url, v.upgrade, v.service_id, _LAST_OPEN_SEVERITY.label("previous_severity"))
+        .add_columns(v.url, v.upgrade, _LAST_OPEN_SEVERITY.label("previous_severity"))
         .where(*conditions)
         .order_by(v.workspace_id, v.fingerprint)
     )

@@ -3,6 +3,9 @@
 
 Each is a row of `vulnerabilities` that has a `verdict`. They are updated when advisories change, at the end
 of each scan run, and periodically.
+
+Hosts that reach the same software on one address and port share its exposures. One of their services, the
+owner, has them, and all are their locations.
 """
 
 from collections import defaultdict
@@ -10,15 +13,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import datetime
+from secrets import token_hex
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import func, select
+from sqlalchemy import ColumnElement, any_, func, literal_column, select
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
+from runlane.core.addresses import Address
 from runlane.core.names import vulnerability_subject
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
@@ -29,12 +34,14 @@ from runlane.db.tables import (
     assets,
     feeds,
     job_histories,
+    ports,
     service_coverage,
     targets,
     technologies,
 )
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
+from runlane.inventory.locations import place_exposures
 from runlane.inventory.triage import IS_OPEN, IS_UNSETTLED
 from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
@@ -89,19 +96,35 @@ class _Service:
     protocol: str
     last_seen: datetime
     digest: str | None
-    alerted_ids: list[UUID] | None
+    is_open: bool
+    is_name: bool
+    network_id: UUID | None
+    address: Address | None
+    site: str | None
+    """The status, title and `Server` header of a web service."""
+    standing: int
+    """2 if people have worked on its exposures, 1 if it has any, and otherwise 0."""
+    owner: "_Service | None" = field(init=False, default=None)
+    members: list["_Service"] = field(init=False, default_factory=list)
+    """The other services whose owner it is."""
     software: list[Software] = field(init=False, default_factory=list)
     confirmed: set[str] = field(init=False, default_factory=set)  # The CVEs of its scanner findings.
 
 
 @dataclass(frozen=True, slots=True)
-class _State:
+class _Identity:
     id: UUID
-    service_id: UUID
-    product: str
+    asset_id: UUID
     check_id: str
     severity: FindingSeverity
+
+
+@dataclass(frozen=True, slots=True)
+class _State(_Identity):
+    service_id: UUID
+    product: str
     status: str
+    is_alerted: bool
     is_closed: bool
     is_active: bool  # Open, and more than `possible`.
 
@@ -134,14 +157,15 @@ async def match(session: Session, *conditions: Condition) -> int:
     """
     found = await _load_services(session, conditions)
     await _apply_scanner_findings(session, found)
+    await _choose_owners(session, found)
     results = await _assess(session, {each for service in found for each in service.software})
     unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending)
     pending = set(await query.fetch_values(session.conn, unsettled))
     changed = []
     for service in found:
-        current = digest(
-            service.last_seen, sorted(service.confirmed), [results[each].digest for each in service.software]
-        )
+        assessed = [results[each].digest for each in service.software]
+        members = sorted(each.id for each in service.members)
+        current = digest(service.last_seen, sorted(service.confirmed), assessed, members)
         if current != service.digest:
             service.digest = "" if pending else current
             changed.append(service)
@@ -156,10 +180,32 @@ _TECHNOLOGIES: Final = (
     .where(technologies.c.gone_at.is_(None))
     .scalar_subquery()
 )
+_OWN_PORTS: Final = [
+    ports.c[name] == services.c[name] for name in ("workspace_id", "asset_id", "port", "protocol")
+]
+_ADDRESS: Final = (
+    select(ports.c.address)
+    .where(
+        *_OWN_PORTS,
+        (func.cardinality(assets.c.addresses) == 0) | (ports.c.address == any_(assets.c.addresses)),
+    )
+    .order_by(ports.c.missed, ports.c.address.desc())
+    .limit(1)
+    .scalar_subquery()
+)
+_STANDING: Final[ColumnElement[int]] = literal_column("""(
+  SELECT coalesce(max(1 + sign(num_nonnulls(triage, assignee_id, due_on, severity_override))), 0)::int
+  FROM vulnerabilities
+  WHERE service_id = asset_services.id AND verdict IS NOT NULL AND status <> 'closed')""")
 _SERVICES: Final = (
     select(
         *services.c["id", "asset_id", "port", "protocol", "last_seen"],
-        *service_coverage.c["digest", "alerted_ids"],
+        service_coverage.c.digest,
+        assets.c.network_id,
+        (targets.c.kind == "domain").label("is_name"),
+        _ADDRESS.label("address"),
+        func.nullif(func.concat(*services.c["status", "title", "server"]), "").label("site"),
+        _STANDING.label("standing"),
         *query.columns(services, Fingerprint, technologies=_TECHNOLOGIES),
         (services.c.closed_at.is_(None) & assets.c.gone_at.is_(None)).label("is_open"),
     )
@@ -171,7 +217,15 @@ _SERVICES: Final = (
 async def _load_services(session: Session, conditions: Sequence[Condition]) -> list[_Service]:
     bound = select(names.c.name, names.c.target).where(session.owns(names), names.c.type == "product")
     aliases = {row[0]: row[1] for row in await query.fetch_records(session.conn, bound)}
-    rows = await query.fetch_records(session.conn, _SERVICES.where(session.owns(services), *conditions))
+    statement = _SERVICES.where(session.owns(services))
+    rows = list(await query.fetch_records(session.conn, statement.where(*conditions)))
+    if conditions and (addresses := {row["address"] for row in rows} - {None}):
+        hosts = select(ports.c.asset_id).where(session.owns(ports), query.any_of(ports.c.address, addresses))
+        loaded = {row["id"] for row in rows}
+        others = await query.fetch_records(
+            session.conn, statement.where(services.c.asset_id.in_(hosts.correlate(None)))
+        )
+        rows += [row for row in others if row["id"] not in loaded]
 
     def identify_all() -> Iterator[_Service]:
         known: dict[str, list[Software]] = {}  # Most services share a few fingerprints.
@@ -179,10 +233,72 @@ async def _load_services(session: Session, conditions: Sequence[Condition]) -> l
             service, fingerprint = query.to_row(row, _Service), query.to_row(row, Fingerprint)
             if (key := repr(fingerprint)) not in known:
                 known[key] = identify(fingerprint, session.pack, aliases)
-            service.software = known[key] if row["is_open"] else []
+            service.software = known[key] if service.is_open else []
             yield service
 
     return await run_in_thread(session.workspace_id, lambda: list(identify_all()))
+
+
+_CLOSE_DUPLICATES: Final = """
+UPDATE vulnerabilities SET status = 'closed', closed_at = statement_timestamp(), is_alerted = false,
+  resolved_at = NULL, unreachable_at = NULL, accepted_until = NULL, triage = NULL,
+  status_reason = 'Another host of the same service has this exposure.'
+WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL AND status <> 'closed'
+RETURNING id, asset_id, check_id, effective_severity AS severity, old.is_alerted
+"""
+
+_HAND_OVER: Final = """
+UPDATE vulnerabilities SET service_id = $3, asset_id = $4
+WHERE workspace_id = $1 AND service_id = $2 AND verdict IS NOT NULL
+"""
+
+
+async def _choose_owners(session: Session, found: Sequence[_Service]) -> None:
+    """Set the `owner` and `members` of services, and move their exposures to the owner.
+
+    A name is preferred to an address, so that the exposures follow it when it moves.
+    """
+    groups: dict[object, list[_Service]] = defaultdict(list)
+    for each in found:
+        groups[each.network_id, each.address or each.id, each.port, each.protocol, each.site].append(each)
+    for group in (group for group in groups.values() if group[1:]):
+        group.sort(key=lambda each: (-each.standing, each.id))
+        owner = max(group, key=lambda each: (each.is_open, each.is_name))
+        # Sites that look alike may still run different versions.
+        sharing = [
+            each for each in group if not (each.site and each.is_open and each.software != owner.software)
+        ]
+        holders = [each for each in sharing if each.standing]
+        if not owner.is_open or not await _move_exposures(session, holders, owner):
+            continue
+        owner.members = [each for each in sharing if each.is_open and each is not owner]
+        owner.software = max((owner, *owner.members), key=lambda each: each.last_seen).software
+        for each in owner.members:
+            each.owner = owner
+            owner.confirmed |= each.confirmed
+
+
+async def _move_exposures(session: Session, holders: Sequence[_Service], owner: _Service) -> bool:
+    """Give `owner` the exposures of the first holder and close the others'. False if a host is busy."""
+    if all(each is owner for each in holders):
+        return True
+    conn, workspace_id, asset_ids = (
+        session.conn,
+        session.workspace_id,
+        {each.asset_id for each in (*holders, owner)},
+    )
+    if len(await conn.fetch(_LOCK_ASSETS, asset_ids)) < len(asset_ids):
+        return False
+    closed = await conn.fetch(_CLOSE_DUPLICATES, workspace_id, [each.id for each in holders[1:]])
+    leaf = EVENT_CATALOG.vulnerability.closed
+    await outbox.insert(
+        conn,
+        [_event(workspace_id, query.to_row(row, _Identity), leaf) for row in closed if row["is_alerted"]],
+    )
+    await conn.execute(_HAND_OVER, workspace_id, holders[0].id, owner.id, owner.asset_id)
+    for each in (*holders, owner):
+        each.digest = None
+    return True
 
 
 _SCANNER_FINDINGS: Final = """
@@ -326,9 +442,9 @@ RETURNING v.id, old.status IN ('resolved', 'closed') AS is_reopened, old.status 
     OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank AS is_worse
 """
 
-_IS_UNMATCHED: Final = """workspace_id = $workspace_id AND observed_id = ANY ($service_ids)
-  AND verdict IS NOT NULL AND fingerprint NOT IN (SELECT unnest($matched::bytea[]))
-  AND check_id <> ALL ($pending)"""
+_IS_UNMATCHED: Final = """workspace_id = $workspace_id AND service_id = ANY ($service_ids)
+  AND status NOT IN ('resolved', 'closed') AND verdict IS NOT NULL
+  AND fingerprint NOT IN (SELECT unnest($matched::bytea[])) AND check_id <> ALL ($pending)"""
 
 # Only another version of the same product proves a fix. `$known` lists the products whose version is known,
 # and `$hidden` those that hide it. A suppressed exposure keeps its triage, in case the version returns.
@@ -356,17 +472,27 @@ SELECT id FROM hidden WHERE is_moved UNION ALL TABLE gone
 
 # Severity comes before risk, because channels filter by it.
 _STATES: Final = f"""
-SELECT id, service_id, product, check_id, effective_severity AS severity, status,
+SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, status, is_alerted,
   status IN ('resolved', 'closed') OR verdict = 'fixed' AS is_closed,
   {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_active
-FROM vulnerabilities WHERE workspace_id = $1 AND (observed_id = ANY ($2) OR id = ANY ($3))
+FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+  AND (status NOT IN ('resolved', 'closed') OR is_alerted)
 ORDER BY severity_rank, risk, check_id
 """
 
+# An exposure keeps its fingerprint when it gets another owner.
+_FINGERPRINTS: Final = """
+SELECT service_id, product, check_id, encode(fingerprint, 'hex') FROM vulnerabilities
+WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL ORDER BY status <> 'closed'
+"""
+
+_SET_ALERTED: Final = (
+    "UPDATE vulnerabilities SET is_alerted = NOT is_alerted WHERE workspace_id = $1 AND id = ANY ($2)"
+)
+
 _SAVE_COVERAGE: Final = """
-INSERT INTO service_coverage (workspace_id, service_id, products, digest, alerted_ids)
-VALUES ($1, $2, $3, $4, $5)
-ON CONFLICT (workspace_id, service_id) DO UPDATE SET products = $3, digest = $4, alerted_ids = $5
+INSERT INTO service_coverage (workspace_id, service_id, products, digest) VALUES ($1, $2, $3, $4)
+ON CONFLICT (workspace_id, service_id) DO UPDATE SET products = $3, digest = $4
 """
 
 # Omits the assets that were deleted after loading, or are being deleted or moved. Waiting could deadlock, and
@@ -381,13 +507,17 @@ async def _write(
     session: Session, page: Sequence[_Service], results: Mapping[Software, _Result], pending: set[str]
 ) -> None:
     conn, workspace_id, rows = session.conn, session.workspace_id, {}
-    locked = {row["id"] for row in await conn.fetch(_LOCK_ASSETS, {each.asset_id for each in page})}
+    related = [each for service in page for each in (service, *service.members)]
+    locked = {row["id"] for row in await conn.fetch(_LOCK_ASSETS, {each.asset_id for each in related})}
     page = [each for each in page if each.asset_id in locked]
-    for service in page:
+    owners = [each for each in page if each.owner is None]
+    service_ids = [each.id for each in owners]
+    keys = {tuple(row[:3]): row[3] for row in await conn.fetch(_FINGERPRINTS, workspace_id, service_ids)}
+    for service in owners:
         place = {name: getattr(service, name) for name in ("asset_id", "port", "protocol")}
         for each in (each for software in service.software for each in results[software].exposures):
             if each.check_id not in pending:
-                key = digest(service.id, each.product, each.check_id)
+                key = keys.setdefault((service.id, each.product, each.check_id), token_hex(32))
                 is_confirmed = each.check_id in service.confirmed and each.verdict != "fixed"
                 rows[bytes.fromhex(key)] = {name: getattr(each, name) for name in _SHARED} | {
                     **place,
@@ -395,10 +525,9 @@ async def _write(
                     "fingerprint": f"\\x{key}",
                     "verdict": "confirmed" if is_confirmed else each.verdict,
                 }
-    seen = [(f"{service.id}{each.product}", each.version) for service in page for each in service.software]
+    seen = [(f"{service.id}{each.product}", each.version) for service in owners for each in service.software]
     hidden = {key for key, version in seen if not version}  # Hiding a version number fixes nothing.
     known = {key for key, _ in seen} - hidden
-    service_ids = [each.id for each in page]
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
     worse, reopened = ({row["id"] for row in written if row[flag]} for flag in ("is_worse", "is_reopened"))
     moved = {row["id"] for row in written if row["is_back"]}
@@ -407,17 +536,22 @@ async def _write(
         pending=list(pending), known=list(known), hidden=list(hidden),
     )  # fmt: skip
     moved.update(changed)
-    alerted = {key for service in page for key in service.alerted_ids or ()}
+    places = {
+        (each.id, each.asset_id, each.address, (each.owner or each).id)
+        for each in related
+        if each.asset_id in locked
+    }
+    await place_exposures(conn, workspace_id, places)
     states: dict[UUID, list[_State]] = defaultdict(list)
-    for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids, list(alerted)):
+    for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids):
         states[state.service_id].append(state)
 
-    leaves, events, coverage = EVENT_CATALOG.vulnerability, [], []
+    leaves, events, coverage, toggled = EVENT_CATALOG.vulnerability, [], [], []
     for service in page:
         # The worst exposure stands for its upgrade, and only it reports its end. The next then takes over.
         own = states[service.id]
-        closed = [state for state in own if state.id in alerted and state.is_closed]
-        kept = [state for state in own if state.id in alerted and not state.is_closed]
+        closed = [state for state in own if state.is_alerted and state.is_closed]
+        kept = [state for state in own if state.is_alerted and not state.is_closed]
         announced = {state.product for state in kept}
         opened = {
             state.product: state
@@ -433,21 +567,20 @@ async def _write(
             for state in kept
             if state.id in moved
         ]
-        events += [_event(workspace_id, service, state, leaf) for state, leaf in changes]
-        alerted_ids = list({state.id for state in (*kept, *opened)})
+        events += [_event(workspace_id, state, leaf) for state, leaf in changes]
+        toggled += [state.id for state in (*closed, *(each for each in opened if not each.is_alerted))]
         products = [results[software].coverage for software in service.software]
-        coverage.append((workspace_id, service.id, products, service.digest, alerted_ids))
+        coverage.append((workspace_id, service.id, products, service.digest))
+    await conn.execute(_SET_ALERTED, workspace_id, toggled)
     await conn.executemany(_SAVE_COVERAGE, coverage)
     await outbox.insert(conn, events)
 
 
-def _event(
-    workspace_id: UUID, service: _Service, state: _State, leaf: Leaf[VulnerabilityChanged] | None
-) -> Envelope:
+def _event(workspace_id: UUID, state: _Identity, leaf: Leaf[VulnerabilityChanged] | None) -> Envelope:
     subject, ordinal = vulnerability_subject(state.id), str(uuid4())
     payload = VulnerabilityChanged(
         vulnerability_id=state.id,
-        asset_id=service.asset_id,
+        asset_id=state.asset_id,
         check_id=state.check_id,
         severity=state.severity,
     )

@@ -136,10 +136,11 @@ INVARIANTS: Final = (
         WHERE s.closed_at IS NULL AND s.last_seen < a.gone_at
         UNION ALL
         SELECT v.id FROM vulnerabilities v
-        JOIN assets a ON a.id = v.asset_id
-        LEFT JOIN asset_services s ON s.id = v.service_id
+        JOIN finding_locations l ON l.finding_id = v.id
+        JOIN assets a ON a.id = l.asset_id
+        LEFT JOIN asset_services s ON s.id = l.service_id
         WHERE v.{IS_OPEN} AND v.triage IS NULL AND v.verdict IS NULL
-          AND v.last_seen < GREATEST(a.gone_at, s.closed_at)
+        GROUP BY v.id HAVING bool_and((l.last_seen < GREATEST(a.gone_at, s.closed_at)) IS TRUE)
         """,
     ),
     Invariant(

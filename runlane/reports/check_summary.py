@@ -22,11 +22,20 @@ _IS_CHECK_JOB: Final = f"""j.workspace_id = $1 AND j.status = '{JobStatus.COMPLE
 _OF_RUN, _OF_SERVICES = (
     f"""
 SELECT j.tool_id, jsonb_path_query_array(a.coverage, '$.checks[*] ? (@.type() == "string")') AS checks,
-  array_agg(DISTINCT coalesce(j.service_id, j.subject_id)) AS subjects
+  array_agg(DISTINCT coalesce(j.service_id, j.subject_id)) AS subjects,
+  array_agg(DISTINCT shared.id) FILTER (WHERE shared.id IS NOT NULL) AS sharing
 FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
+LEFT JOIN LATERAL (
+  SELECT s.id FROM jsonb_array_elements_text(j.spec -> 'shared_with') host, LATERAL (
+    SELECT id FROM asset_services WHERE workspace_id = $1 AND asset_id = host::uuid
+      AND port = (j.spec ->> 'port')::int AND protocol = 'tcp' AND service <> 'http' OFFSET 0) s
+) shared ON true
 WHERE {_IS_CHECK_JOB} AND {scope} GROUP BY 1, 2
 """
-    for scope in ("j.run_id = $2", "($2::uuid IS NULL OR j.run_id = $2) AND j.service_id = ANY($3::uuid[])")
+    for scope in (
+        "j.run_id = $2",
+        "($2::uuid IS NULL OR j.run_id = $2) AND (j.service_id = ANY($3::uuid[]) OR shared.id = ANY($3))",
+    )
 )
 
 
@@ -57,12 +66,12 @@ async def summarize_checks(
         rows = await conn.fetch(_OF_SERVICES, workspace_id, run_id, [row.id for row in services])
     lists: dict[str, list[list[UUID]]] = defaultdict(list)
     checked: set[UUID] = set()
-    for tool_id, checks, subjects in rows:
+    for tool_id, checks, subjects, sharing in rows:
         for check in checks:
             lists[check].append(subjects)
         # The proxy test, which every HTTP port gets, does not vouch for a service.
         if (tool_id not in TOOLS or TOOLS[tool_id].confirms_passes) and set(checks) - {"http-open-proxy"}:
-            checked.update(subjects)
+            checked.update(subjects, sharing or ())
     total = sum(len(set().union(*subjects)) for subjects in lists.values())
     unchecked = [
         f"{format_endpoint(row.host, row.port)} ({row.service or 'unknown'})"

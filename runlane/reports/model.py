@@ -212,9 +212,13 @@ async def _read_hosts(
 ) -> tuple[list[ServiceRow], list[AssetRow]]:
     """Read the services and hosts in scope. A filter on findings leaves only the hosts of its matches."""
     narrowing = filters.names - _HOST_FILTERS
-    scope = replace(
-        filters.without(*narrowing), asset_ids={row.host_id for row in findings} if narrowing else None
-    )
+    scope = filters.without(*narrowing)
+    if narrowing:
+        place = tables.finding_locations.c
+        hosts = select(place.asset_id).where(
+            place.workspace_id == workspace_id, query.any_of(place.finding_id, [row.id for row in findings])
+        )
+        scope = replace(scope, asset_ids=set(await query.fetch_values(conn, hosts)))
     services = await _read_all(conn, workspace_id, scope, queries.list_services, "services")
     return services, await _read_all(conn, workspace_id, scope, queries.list_assets, "hosts")
 

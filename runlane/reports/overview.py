@@ -72,7 +72,7 @@ async def build_overview(
         by_host[row.host].update({row.severity: 1, "exploited": int(row.is_exploited)})
     worst = sorted(by_host, key=lambda host: [-by_host[host][name] for name in ("exploited", *SEVERITIES)])
     return Overview(
-        affected_hosts=len({row.host_id for row in findings}),
+        affected_hosts=len({host for row in findings for host in (row.host, *row.hosts)}),
         exploited=sum(row.is_exploited for row in certain),
         possible=len(findings) - len(certain),
         overdue=sum(row.is_overdue for row in findings),

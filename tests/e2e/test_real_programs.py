@@ -68,17 +68,20 @@ async def run_scans(state: Path) -> dict[str, Any]:
     return {**results, "verified": (await verified)["items"]}
 
 
-@pytest.fixture(scope="module")
-def results() -> Any:
-    for program in ("unshare", "ip", "nginx", "nsd", "redis-server", "nmap"):
+def run_isolated(module: str, *programs: str) -> Any:
+    """Run a module in a new network namespace, and return the `results.json` that it writes."""
+    for program in ("unshare", "ip", *programs):
         require_program(program)
     if subprocess.run([*ISOLATE, "true"], check=False).returncode:
         pytest.skip("Network namespaces need root.")
     with TemporaryDirectory() as folder:  # Unlike pytest's folders, the servers' users can enter it.
-        subprocess.run(
-            [*ISOLATE, sys.executable, "-m", "tests.e2e.test_real_programs", folder], cwd=ROOT, check=True
-        )
+        subprocess.run([*ISOLATE, sys.executable, "-m", module, folder], cwd=ROOT, check=True)
         return json.loads(Path(folder, "results.json").read_text())
+
+
+@pytest.fixture(scope="module")
+def results() -> Any:
+    return run_isolated(__name__, "nginx", "nsd", "redis-server", "nmap")
 
 
 def list_jobs(results: Any, tool: str) -> list[Any]:

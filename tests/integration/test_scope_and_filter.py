@@ -42,6 +42,7 @@ from tests.support.bus.delivery_harness import detected
 from tests.support.bus.inboxes import notify, sequence_events
 from tests.support.cli import Terminal
 from tests.support.console.client import signed_in, text_of
+from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.policy_claims import claim_all_hosts
 
 pytestmark = pytest.mark.integration
@@ -138,6 +139,7 @@ async def site(api: ApiHarness, caller: Caller, pool: Pool) -> Site:
         await other.http.post("/v1/targets/import", json={"format": "csv", "text": "theirs.test,foreign"})
     await site.send("POST", "/targets/import", {"format": "csv", "text": TARGETS})
     assert await pool.fetchval(_INSERT_INVENTORY, caller.workspace_id, list(HOSTS)) == len(HOSTS)
+    await pool.execute(LOCATE_FINDINGS)
     await site.send("POST", "/hosts/tags", {"scope": {"hosts": list(CARD)}, "add": ["card"]})
     rules = [{"kind": "domain", "value": host} for host in DATA]
     site.ids["data"] = (await site.send("POST", "/projects", {"name": "data", "rules": rules}))["id"]

@@ -9,7 +9,7 @@ from api.worker_protocol import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.factories import insert_related_domain, insert_session
+from tests.support.factories import LOCATE_FINDINGS, insert_related_domain, insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
@@ -156,6 +156,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
            FROM asset, generate_series(1, 2) n RETURNING id, asset_id""",
         workspace_id,
     )
+    await harness.pool.execute(LOCATE_FINDINGS)
     one, other = (str(row["id"]) for row in rows)
     service = await harness.pool.fetchval(
         """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)

@@ -189,12 +189,22 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
     return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
 
 
+def _other_hosts(finding: Finding) -> list[Link | str]:
+    others = [
+        Link(host, with_query("/findings", host=host)) for host in finding.hosts if host != finding.host
+    ]
+    unlisted = finding.host_count - len(finding.hosts)
+    return [*others, *([f"and {unlisted:,} more"] if unlisted else [])]
+
+
 @page("/findings/{finding_id:uuid}", Scope.INVENTORY_READ)
 async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
     facts = {
         "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
+        "Also on": _other_hosts(finding),
+        "Affected addresses": [Link(each, with_query("/findings", host=each)) for each in finding.addresses],
         "Service": finding.service_id
         and Link(f"{finding.port}/{finding.protocol}", f"/inventory/services/{finding.service_id}"),
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),

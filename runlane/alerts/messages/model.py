@@ -91,6 +91,8 @@ _FACTS: Final = {
     "is_exploited": "Exploited in the wild",
     "evidence": "Evidence",
     "remediation": "Fix",
+    "hosts": "Hosts",
+    "addresses": "Addresses",
     "cve": "CVE",
     "description": "Description",
     "error": "Error",

@@ -21,7 +21,9 @@ from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_sev
 from runlane.core.hosts import format_endpoint
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.connection import Connection
+from runlane.inventory.locations import affected_sql
 
+_PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
     "run": """SELECT r.name AS run, array(
         SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
@@ -34,8 +36,9 @@ _LOOKUPS: Final = {
     "job": """SELECT coalesce(a.value, t.value) AS host, s.port FROM jobs r
         LEFT JOIN targets t ON t.id = r.target_id LEFT JOIN assets a ON a.id = r.asset_id
         LEFT JOIN asset_services s ON s.id = r.service_id""",
-    "vulnerability": """SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,
-        r.evidence, r.remediation, r.description, r.cve, r.is_exploited FROM vulnerabilities r""",
+    "vulnerability": f"""SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,
+        r.evidence, r.remediation, r.description, r.cve, r.is_exploited, {_PLACES["hosts"]} AS hosts,
+        {_PLACES["addresses"]} AS addresses FROM vulnerabilities r""",
 }
 """The fields that each kind of id stands for. `r` is the row with that id."""
 
@@ -71,6 +74,9 @@ async def describe_events(
         if host := fields.get("host"):
             fields["endpoint"] = format_endpoint(host, fields.get("port"))
             fields.pop("run_targets", None)
+            for name in ("hosts", "addresses"):
+                if fields.get(name) == [host]:
+                    del fields[name]
         messages.append(describe(event, fields, base_url))
     return messages
 

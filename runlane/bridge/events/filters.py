@@ -63,11 +63,15 @@ class EventFacts:
         )
 
     @property
-    def reference(self) -> tuple[str, str] | None:
-        """The entry of `HOST_REFERENCES` that says which hosts the event concerns, and its ID."""
+    def references(self) -> list[tuple[str, str]]:
+        """The fields and IDs that say which hosts the event concerns.
+
+        That is the first of `HOST_REFERENCES`, and a finding, which may have more hosts than that.
+        """
         if self.type == _TARGET_UPDATED:
-            return "target_id", self.subject.rpartition("/")[2]
-        return next(((name, str(self.data[name])) for name in HOST_REFERENCES if self.data.get(name)), None)
+            return [("target_id", self.subject.rpartition("/")[2])]
+        names = [*[name for name in HOST_REFERENCES if self.data.get(name)][:1], "vulnerability_id"]
+        return [(name, str(self.data[name])) for name in dict.fromkeys(names) if self.data.get(name)]
 
     @property
     def patterns(self) -> tuple[str, ...]:

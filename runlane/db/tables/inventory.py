@@ -119,8 +119,12 @@ ports = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("closed_at", Timestamp),
+    nullable(
+        "checked_at", JSONB
+    ),  # For a site whose addresses take turns: Unix times of its checks, by tool.
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "address", "port", "protocol"),
+    index("ports_by_address", "workspace_id, address"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
 )
@@ -209,10 +213,6 @@ technologies = table(
 )
 
 _RANK = "array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))"
-_OBSERVED = (
-    "CASE WHEN verdict IS NULL THEN id "
-    "WHEN status <> 'resolved' AND status <> 'closed' THEN service_id ELSE NULL END"
-)
 OPEN_RISK = 10_000_000
 _RISK = (
     f"(status = ANY (ARRAY['open', 'confirmed']))::int * {OPEN_RISK}"
@@ -241,8 +241,7 @@ vulnerabilities = table(
     required("severity_rank", sa.Integer, sa.Computed(_RANK, persisted=True)),
     required("risk", sa.Integer, sa.Computed(_RISK, persisted=True)),  # The order of the triage queue.
     required("group_key", sa.Text, sa.Computed("left(coalesce(upgrade, check_id), 250)", persisted=True)),
-    # Its entry in `run_observations`. A run sees an exposure by seeing its service.
-    nullable("observed_id", sa.Uuid, sa.Computed(_OBSERVED, persisted=True)),
+    required("is_alerted", sa.Boolean, default="false"),  # An event has reported this exposure as open.
     required("is_exploited", sa.Boolean, default="false"),
     # These six are set for an exposure: a finding that was inferred from a version and an advisory.
     nullable("verdict", sa.Text),
@@ -252,7 +251,7 @@ vulnerabilities = table(
     nullable("fixed_in", sa.Text),
     required("sources", JSONB, default="'[]'"),
     nullable("url", sa.Text),
-    required("fingerprint", sa.LargeBinary),  # SHA-256 of the asset, check, location and discriminator.
+    required("fingerprint", sa.LargeBinary),  # SHA-256 of the check and of where it was first seen.
     nullable("port", sa.Integer),
     nullable("protocol", sa.Text),
     nullable("discriminator", sa.Text),
@@ -265,7 +264,6 @@ vulnerabilities = table(
     nullable("epss_score", sa.Double),
     required("cpe", ARRAY(sa.Text), default="'{}'"),
     required("tags", ARRAY(sa.Text), default="'{}'"),
-    nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
     nullable("description", sa.Text),
     nullable("evidence", sa.Text),
     nullable("remediation", sa.Text),
@@ -279,7 +277,6 @@ vulnerabilities = table(
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
-    nullable("witness", JSONB),  # What the application looked like when the finding was last seen.
     nullable("status_reason", sa.Text),  # Why the scan at `rechecked_at` neither saw it nor proved a fix.
     nullable("rechecked_at", Timestamp),
     nullable("unreachable_at", Timestamp),
@@ -295,7 +292,7 @@ vulnerabilities = table(
     index("vulnerabilities_by_risk", "workspace_id, risk, id, severity_rank"),
     index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
     index("vulnerabilities_by_group", "group_key, workspace_id, risk, id"),
-    index("vulnerabilities_observed", "observed_id"),
+    index("vulnerabilities_exposures", "service_id", where="verdict IS NOT NULL"),
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
@@ -303,6 +300,39 @@ vulnerabilities = table(
     index("vulnerabilities_unreachable", "unreachable_at", where="unreachable_at IS NOT NULL"),
     index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),
+)
+
+# A host that has or had a finding, on one of its addresses. See `runlane.inventory.locations`.
+finding_locations = table(
+    "finding_locations",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("finding_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    nullable("service_id", sa.Uuid),
+    nullable("address", INET),  # NULL if it is unknown, or if the finding is about no port.
+    required("key", sa.LargeBinary),  # SHA-256 of the check, port, path and discriminator.
+    nullable("site", sa.LargeBinary),  # Identifies the site. Empty if no name matters, NULL for an exposure.
+    nullable("url", sa.Text),
+    nullable("tool_id", sa.Text),
+    nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
+    nullable("witness", JSONB),  # What the application looked like when the finding was last seen.
+    required("siblings", ARRAY(INET), default="'{}'"),  # The addresses that the host had then.
+    required("observed_id", sa.Uuid),  # Its entry in `run_observations`: for an exposure, the service.
+    required("status", sa.Text, default="'open'"),
+    nullable("status_reason", sa.Text),
+    required("first_seen", Timestamp),
+    required("last_seen", Timestamp),
+    required("missed", sa.Integer, default="0"),
+    nullable("missed_at", Timestamp),
+    nullable("rechecked_at", Timestamp),
+    nullable("ended_at", Timestamp),
+    unique("workspace_id", "asset_id", "key", "address", nulls_equal=True),
+    tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("finding_locations_finding", "finding_id"),
+    index("finding_locations_service", "workspace_id, address, site, key", where="site IS NOT NULL"),
+    index("finding_locations_observed", "observed_id"),
 )
 
 # An entry in a finding's timeline. A trigger adds the automatic status changes, which have no actor.

@@ -216,7 +216,6 @@ service_coverage = table(
     required("service_id", sa.Uuid),
     required("products", JSONB),  # See `runlane.knowledge.coverage.ProductCoverage`.
     required("digest", sa.Text),  # Of what was last written, so that an unchanged service is skipped.
-    required("alerted_ids", ARRAY(sa.Uuid)),  # The exposures that an event has reported as open.
     sa.PrimaryKeyConstraint("workspace_id", "service_id"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )

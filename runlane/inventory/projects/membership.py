@@ -22,6 +22,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
 from runlane.db.tables import projects
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,
@@ -116,8 +117,8 @@ def match_rules_sql(hosts: str, condition: str) -> str:
   UNION ALL
   SELECT l.id, 'severity', least.level
   FROM looked l
-  JOIN {lookup_sql("vulnerabilities", "workspace_id = l.workspace_id AND asset_id = l.id")} v
-    ON v.{IS_OPEN}
+  JOIN {of_host_sql("l.workspace_id", "l.id")} at ON at.status = 'open'
+  JOIN {finding_sql("at")} v ON v.{IS_OPEN}
   CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.effective_severity)]) least (level)
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
 ), matched AS MATERIALIZED (
@@ -159,7 +160,8 @@ SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
        coalesce(max(h.hops), 0)::int AS hops
 FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
 LEFT JOIN {lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
-JOIN {lookup_sql("assets", "id = coalesce(e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
+LEFT JOIN {lookup_sql("finding_locations", "finding_id = e.finding_id")} at ON at.workspace_id = $1
+JOIN {lookup_sql("assets", "id = coalesce(at.asset_id, e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
 LEFT JOIN {lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
 LEFT JOIN {lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
   ON h.workspace_id = $1
@@ -231,10 +233,11 @@ _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
 # Triggers whose scope has no projects are queued when the finding is merged.
 _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
-  SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
+  SELECT DISTINCT m.project_id, m.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
   FROM unnest($3::uuid[]) AS wanted (id)
   CROSS JOIN {lookup_sql("vulnerabilities", "id = wanted.id")} v
-  CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = v.asset_id")} m
+  CROSS JOIN {lookup_sql("finding_locations", "finding_id = v.id")} at
+  CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = at.asset_id")} m
   LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
   WHERE v.workspace_id = $1) m""",
     f"""AND o.entry -> 'scope' ? 'projects'

@@ -58,7 +58,7 @@ _TARGET_EVENTS: Final = frozenset(
 _ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}
     | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved"}
-    | {"vulnerability.unreachable", "vulnerability.reachable"}
+    | {"vulnerability.unreachable", "vulnerability.reachable", "vulnerability.closed"}
     | {"vulnerability.status.updated", "vulnerability.updated"}
 )
 _RUN_EVENTS: Final = frozenset(
@@ -122,7 +122,7 @@ class CounterKey(NamedTuple):
 
 
 class AffectedResources(NamedTuple):
-    """The targets, assets and runs that have changed, so that their targets' summaries may need an update.
+    """The targets, assets, runs and findings that have changed, so that summaries may need an update.
 
     Each is given as a `(workspace id, resource id)` pair.
     """
@@ -130,6 +130,7 @@ class AffectedResources(NamedTuple):
     targets: set[tuple[UUID, UUID]]
     assets: set[tuple[UUID, UUID]]
     runs: set[tuple[UUID, UUID]]
+    findings: set[tuple[UUID, UUID]]
 
 
 def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
@@ -154,12 +155,14 @@ def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
     The caller uses the result to update target summaries. Raises `event.malformed` if an event lacks the id
     of its target, asset or run.
     """
-    affected = AffectedResources(set(), set(), set())
+    affected = AffectedResources(set(), set(), set(), set())
     for envelope in (event.envelope for event in events):
         if envelope.type in _TARGET_EVENTS:
             affected.targets.add((envelope.workspace_id, _read_id(envelope, "target_id")))
         elif envelope.type in _ASSET_EVENTS:
             affected.assets.add((envelope.workspace_id, _read_id(envelope, "asset_id")))
+            if "vulnerability_id" in envelope.data:
+                affected.findings.add((envelope.workspace_id, _read_id(envelope, "vulnerability_id")))
         elif envelope.type in _RUN_EVENTS:
             affected.runs.add((envelope.workspace_id, _read_id(envelope, "run_id")))
     return affected

@@ -19,9 +19,10 @@ from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.inventory.counts import IS_COUNTED
+from runlane.inventory.finding_groups import count_by_severity
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
-from runlane.scanning.tools.records import RecordSeverity
 
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000
@@ -80,7 +81,7 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
     For a changed target or asset, the target's inventory will be recounted. For a changed run, the "latest
     run" fields of the run's targets will be updated.
     """
-    await request_recount(conn, affected.targets, affected.assets)
+    await request_recount(conn, affected.targets, affected.assets, affected.findings)
     if affected.runs:
         await queue_runs(conn, affected.runs)
 
@@ -109,10 +110,11 @@ FROM taken q CROSS JOIN LATERAL (
 ) AS r
 """
 
-# A finding's new severity is the only change to the counts that has no event. A closed run therefore marks
-# a target as stale only if it has open findings.
+# Only a finding's new severity or new host changes the counts without an event. A closed run therefore marks
+# a target as stale only if it has services or open findings.
 _NEEDS_RECOUNT: Final = """excluded.invalidations > 0
-  AND s.findings_info + s.findings_low + s.findings_medium + s.findings_high + s.findings_critical > 0"""
+  AND s.services + s.findings_info + s.findings_low + s.findings_medium + s.findings_high
+    + s.findings_critical > 0"""
 
 # The latest values win, so run order does not matter.
 # An import or a run of single hosts is never the last run.
@@ -202,8 +204,8 @@ WITH counted AS MATERIALIZED (
            count(*) FILTER (WHERE v.effective_severity = 'medium') AS medium,
            count(*) FILTER (WHERE v.effective_severity = 'high') AS high,
            count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
-    FROM {contained_sql("t")} a
-    JOIN vulnerabilities v ON v.workspace_id = a.workspace_id AND v.asset_id = a.id
+    FROM (SELECT DISTINCT l.finding_id FROM {contained_sql("t")} a, {of_host_sql("a.workspace_id", "a.id")} l
+          WHERE l.status = 'open') l, {finding_sql("l")} v
     WHERE {IS_COUNTED}
   ) AS open
 ), held AS MATERIALIZED (
@@ -278,10 +280,7 @@ WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.deleted_at IS NULL
 
 _TOTALS: Final = ", ".join(
     f"coalesce(sum(s.{column}) FILTER (WHERE t.is_outermost), 0)::bigint AS {name}"
-    for name, column in (
-        {"hosts": "assets", "ports": "ports", "services": "services"}
-        | {severity: f"findings_{severity}" for severity in RecordSeverity}
-    ).items()
+    for name, column in {"hosts": "assets", "ports": "ports", "services": "services"}.items()
 )
 
 _WORKSPACE_SUMMARY: Final = f"""
@@ -310,9 +309,13 @@ async def get_target_summaries(
 
 
 async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
-    """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets."""
+    """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets.
+
+    Findings are counted separately, because a name's target and its address's target share them.
+    """
     # Uses the index job_histories_open_by_workspace.
-    return await query.fetch_one(conn, _WORKSPACE_SUMMARY, WorkspaceSummaryRow, workspace_id)
+    [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
+    return WorkspaceSummaryRow(**dict(totals) | await count_by_severity(conn, workspace_id))
 
 
 def _unzip(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:

@@ -30,7 +30,12 @@ SELECT o.workspace_id, o.id FROM target t, {containing_sql("t")} o
 UNION
 SELECT o.workspace_id, o.id FROM target t, {contained_sql("t", "targets")} o
 UNION
-SELECT o.workspace_id, o.id FROM unnest($3::uuid[], $4::uuid[]) AS e (workspace_id, id)
+SELECT o.workspace_id, o.id FROM (
+  SELECT * FROM unnest($3::uuid[], $4::uuid[])
+  UNION
+  SELECT f.workspace_id, l.asset_id FROM unnest($5::uuid[], $6::uuid[]) AS f (workspace_id, id),
+    LATERAL (SELECT asset_id FROM finding_locations WHERE finding_id = f.id OFFSET 0) l
+) AS e (workspace_id, id)
 JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
 CROSS JOIN {containing_sql("a")} o
 ORDER BY 1, 2
@@ -60,9 +65,12 @@ async def hand_over_assets(conn: Connection, workspace_id: UUID, target_id: UUID
 
 
 async def request_recount(
-    conn: Connection, targets: Collection[tuple[UUID, UUID]], assets: Collection[tuple[UUID, UUID]] = ()
+    conn: Connection,
+    targets: Collection[tuple[UUID, UUID]],
+    assets: Collection[tuple[UUID, UUID]] = (),
+    findings: Collection[tuple[UUID, UUID]] = (),
 ) -> None:
     """Mark as stale the summaries of all targets that overlap these `(workspace ID, ID)` pairs."""
     if targets or assets:
-        columns = ([pair[side] for pair in pairs] for pairs in (targets, assets) for side in (0, 1))
+        columns = ([pair[side] for pair in pairs] for pairs in (targets, assets, findings) for side in (0, 1))
         await conn.execute(_REQUEST_RECOUNT, *columns)

@@ -132,10 +132,17 @@ def source_from_scope(scope: Scope) -> TargetSource:
     return TargetSource(sql, dict(scope) | derived)
 
 
-def source_from_ids(target_ids: Sequence[UUID], host: str | None = None) -> TargetSource:
-    """Select whole targets, or only one host of them."""
-    sql = f"SELECT target_id, $host::text AS host FROM ({_BY_ID}) whole"
-    return TargetSource(sql, {"targets": target_ids, "host": host})
+def source_from_ids(target_ids: Sequence[UUID]) -> TargetSource:
+    """Select whole targets."""
+    return TargetSource(_BY_ID, {"targets": target_ids})
+
+
+def source_from_hosts(asset_ids: Sequence[UUID]) -> TargetSource:
+    """Select hosts of the inventory, each with its most specific target."""
+    hosts = "SELECT * FROM assets WHERE workspace_id = $workspace_id AND id = ANY ($asset_ids::uuid[])"
+    return TargetSource(
+        f"SELECT * FROM ({_with_target_sql(hosts)}) hosts (target_id, host)", {"asset_ids": asset_ids}
+    )
 
 
 def source_from_run(run_id: UUID) -> TargetSource:

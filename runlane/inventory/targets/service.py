@@ -28,6 +28,7 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
+from runlane.inventory.locations import release_hosts
 from runlane.inventory.scopes import ListScope, Scope, require_unprotected, resolve_list_scope, resolve_scope
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
@@ -313,6 +314,7 @@ async def set_network(
     conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
 ) -> None:
     """Put a locked target and its assets in a network. Raise `target.duplicate` if it already has either."""
+    await release_hosts(conn, workspace_id, target.id)
     rows = (
         update(targets).filter_by(workspace_id=workspace_id, id=target.id),
         update(assets).filter_by(workspace_id=workspace_id, target_id=target.id),
@@ -357,6 +359,7 @@ async def delete_target(
     if await overlaps.hand_over_assets(conn, workspace_id, target_id):
         # Events that are still on their way name this target, which will no longer overlap any other.
         await overlaps.request_recount(conn, [(workspace_id, target_id)])
+    await release_hosts(conn, workspace_id, target_id)
     hide = update(assets).filter_by(workspace_id=workspace_id, target_id=target_id)
     await query.execute(conn, hide.values(deleted_at=query.clock_timestamp()))
     mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)

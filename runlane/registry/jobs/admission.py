@@ -2,8 +2,8 @@
 """Admission: creating one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job per IP address of an asset, because each address may be excluded from scanning or
-need different workers; `port_jobs` then combines and splits them. An excluded host still gets a
-job, marked as skipped, so that operators can see it.
+need different workers; `port_jobs` then combines and splits them, and `check_jobs` does the same for checks.
+An excluded host still gets a job, marked as skipped, so that operators can see it.
 
 A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks,
 and a cursor on the step tracks the progress. The unique key of `jobs` makes a repeated chunk harmless. Each
@@ -33,7 +33,7 @@ from runlane.inventory.assets import ensure_primary_assets
 from runlane.inventory.targets.selection import CIDR_SIZE
 from runlane.inventory.trigger_queue import DiscoverySource
 from runlane.registry.definitions.connectors import get_tool
-from runlane.registry.jobs import port_jobs
+from runlane.registry.jobs import check_jobs, port_jobs
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
@@ -358,7 +358,10 @@ async def _select_subjects(
         subjects = [each for each in subjects if parse_address(each["spec"]["host"]) is None]
     if tool.fans_out is FanOut.SERVICES and not step["config"].get("intrusive"):
         subjects = [each for each in subjects if may_send_to(each["spec"]["port"], each["spec"]["service"])]
-    return [each for each in subjects if tool.accepts(each["spec"], step["config"])]
+    subjects = [each for each in subjects if tool.accepts(each["spec"], step["config"])]
+    if subjects and tool.category is Category.VULNERABILITIES:
+        return await check_jobs.plan_check_jobs(conn, step, tool, subjects)
+    return subjects
 
 
 async def _insert(conn: Connection, step: Record, tool: Tool, rows: list[Record]) -> list[Record]:

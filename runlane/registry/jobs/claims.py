@@ -287,7 +287,8 @@ async def _build_result(
     jobs = []
     for row in rows:
         spec = row["spec"] | web.get(row["id"], {})
-        spec.pop("shared_with", None)  # It can be long, and only the merge needs it.
+        for name in ("shared_with", "deferred"):  # They can be long, and only the server needs them.
+            spec.pop(name, None)
         if row["id"] in denied:
             spec["deny"] = denied[row["id"]]
         if context["is_exact"] or spec.get("is_exact"):

@@ -5,6 +5,7 @@ Assets with the same address share a job. It belongs to the first of them, and `
 IDs of the others, to which the inventory merge copies the result.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -74,19 +75,22 @@ async def plan_port_jobs(conn: Connection, step: Record, tool: Tool, assets: lis
         )
         scanned = {row["asset_id"]: row["addresses"] for row in rows}
         assets = [each | {"addresses": scanned.get(each["asset_id"], each["addresses"])} for each in assets]
-    jobs = await _share_addresses(conn, step, [job for each in assets for job in _split_by_address(each)])
+    jobs = await share_jobs(conn, step, split_by_address(follow_aliases(assets, max_addresses=1)))
     if tool.needs_open_ports:
         jobs = await _add_open_ports(conn, step, jobs)
     return _split_ports(jobs, step["config"]) if scans_port_list(tool) else jobs
 
 
-def _split_by_address(subject: Subject) -> list[Subject]:
-    """Return one copy of an asset's row per IP address, or the row itself if it has no known address."""
-    addresses = sorted(dict.fromkeys(subject["addresses"]), key=lambda address: address.version)
-    return [
-        dict(subject, ordinal=ordinal, spec={**subject["spec"], "address": str(address)})
-        for ordinal, address in enumerate(addresses)
-    ] or [subject]
+def split_by_address(subjects: Sequence[Subject]) -> list[Subject]:
+    """Return one copy of each subject per IP address, or the subject itself if it has no known address."""
+    jobs = []
+    for each in subjects:
+        addresses = sorted(dict.fromkeys(map(str, each["addresses"])), key=lambda address: ":" in address)
+        jobs += [
+            dict(each, ordinal=ordinal, spec={**each["spec"], "address": address})
+            for ordinal, address in enumerate(addresses)
+        ] or [each]
+    return jobs
 
 
 async def _add_open_ports(conn: Connection, step: Record, subjects: list[Subject]) -> list[Subject]:
@@ -107,16 +111,15 @@ async def _add_open_ports(conn: Connection, step: Record, subjects: list[Subject
     ]
 
 
-async def _share_addresses(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
-    """Combine the subjects that have the same address, internal network and policies."""
-    subjects = _follow_aliases(subjects)
+async def share_jobs(conn: Connection, step: Record, subjects: Sequence[Subject]) -> list[Subject]:
+    """Combine the subjects that have the same address, port, internal network and policies."""
     columns = ([each[name] for each in subjects] for name in ("asset_id", "target_id", "network_id", "spec"))
     restrictions = await conn.fetch(_RESTRICTIONS, step["workspace_id"], step["run_id"], *columns)
     jobs: list[Subject] = []
     latest: dict[object, Subject] = {}
     for subject, (restriction,) in zip(subjects, restrictions, strict=True):
-        destination = subject["spec"]["address"] or subject["cname"] or subject["asset_id"]
-        key = (destination, subject["network_id"], restriction)
+        destination = subject["spec"]["address"] or subject.get("cname") or subject["asset_id"]
+        key = (destination, subject["spec"].get("port"), subject["network_id"], restriction)
         job = latest.get(key)
         if job is None or len(job["targets"]) == MAX_SHARING_TARGETS:
             latest[key] = subject | {"targets": {subject["target_id"]}}
@@ -128,10 +131,10 @@ async def _share_addresses(conn: Connection, step: Record, subjects: Sequence[Su
     return jobs
 
 
-def _follow_aliases(subjects: Sequence[Subject]) -> list[Subject]:
-    """Give each alias its canonical name in `cname`, and that name's address if it has exactly one.
+def follow_aliases(subjects: Sequence[Subject], *, max_addresses: float = math.inf) -> list[Subject]:
+    """Give each alias its canonical name in `cname`, and that name's addresses unless it has too many.
 
-    With several, the jobs of an alias would close each other's ports, because it stores no addresses.
+    Several port scans of an alias would close each other's ports, because it stores no addresses.
     """
     by_name = {(each["network_id"], each["spec"]["host"]): each for each in subjects}
 
@@ -139,9 +142,8 @@ def _follow_aliases(subjects: Sequence[Subject]) -> list[Subject]:
         canonical = alias
         for _ in range(_MAX_ALIAS_LINKS):
             canonical = by_name.get((alias["network_id"], canonical["cname"]), canonical)
-        address = canonical["spec"]["address"] if len(canonical["addresses"]) == 1 else None
-        name = canonical["cname"] or canonical["spec"]["host"]
-        return alias | {"cname": name, "spec": alias["spec"] | {"address": address}}
+        addresses = canonical["addresses"] if len(canonical["addresses"]) <= max_addresses else []
+        return alias | {"cname": canonical["cname"] or canonical["spec"]["host"], "addresses": addresses}
 
     return [follow(each) if each["cname"] and not each["addresses"] else each for each in subjects]
 

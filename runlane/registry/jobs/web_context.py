@@ -15,9 +15,10 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'url', CASE WHEN 'url' = ANY ($keys) AND s.web_seen_at IS NOT NULL THEN s.url END,
   'was_web', CASE WHEN 'was_web' = ANY ($keys) THEN s.web_seen_at IS NOT NULL END,
   'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
-    SELECT DISTINCT concat_ws(' ', v.check_id, v.url) FROM vulnerabilities v
-    WHERE v.workspace_id = $workspace_id AND v.asset_id = j.asset_id AND v.port = s.port
-      AND v.tool_id = j.tool_id
+    SELECT DISTINCT concat_ws(' ', v.check_id, l.url) FROM finding_locations l
+    JOIN vulnerabilities v ON v.id = l.finding_id
+    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND v.port = s.port
+      AND l.tool_id = j.tool_id
       AND (coalesce(v.resolved_at, v.closed_at) IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
     ORDER BY 1 LIMIT $limit

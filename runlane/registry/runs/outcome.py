@@ -13,6 +13,7 @@ from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql
 from runlane.db.crud import require_found
+from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
     NO_WORKER,
@@ -31,6 +32,7 @@ from runlane.scanning.tools.outcomes import JobReason
 
 MAX_SUBJECTS: Final = 20
 _FOUND_LATE: Final = "found_late"
+_DEFERRED: Final = "deferred"
 
 REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "The host did not respond",
@@ -58,6 +60,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     "infrastructure": "The job was interrupted too often",
     "upstream_failed": "An earlier step did not complete",
     _FOUND_LATE: "Found after the port scan had started. Scan again to include it",
+    _DEFERRED: f"A site is checked on {MAX_SITE_ADDRESSES} addresses per run. Later runs check these in turn",
 }
 
 
@@ -161,7 +164,8 @@ ORDER BY s.position, j.status, j.reason, j.rank
 
 # Certificates and links reveal names after the port scan has selected its hosts.
 _LATE_NAMES: Final = f"""
-SELECT s.step_id, count(DISTINCT a.id) AS jobs, (array_agg(DISTINCT a.value ORDER BY a.value))[:$3] AS names
+SELECT s.step_id, '{_FOUND_LATE}' AS reason, count(DISTINCT a.id) AS jobs,
+  (array_agg(DISTINCT a.value ORDER BY a.value))[:$3] AS names
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
 JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
@@ -174,6 +178,15 @@ GROUP BY s.step_id, s.position
 ORDER BY s.position
 """
 
+_DEFERRED_SITES: Final = f"""
+SELECT step_id, '{_DEFERRED}' AS reason, count(DISTINCT site), (array_agg(DISTINCT site ORDER BY site))[:$3]
+FROM jobs j, jsonb_array_elements_text(j.spec -> 'deferred') address,
+  format('%s:%s (%s)', j.spec ->> 'host', j.spec ->> 'port', address) site
+WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.category = '{Category.VULNERABILITIES}'
+  AND j.spec ? 'deferred'
+GROUP BY step_id ORDER BY step_id
+"""
+
 
 async def get_run_outcome(
     conn: Connection, workspace_id: UUID, run_id: UUID, max_subjects: int = MAX_SUBJECTS
@@ -183,7 +196,8 @@ async def get_run_outcome(
     The jobs are grouped by step and reason. Each group has a job count and lists up to `max_subjects` hosts
     or services. Jobs that were replaced by a rerun are left out.
 
-    Hosts that the run discovered after its port scan had started are also listed, as skipped.
+    Hosts that the run discovered after its port scan had started are also listed, as skipped. So are the
+    addresses of a site that were left to later runs.
 
     Raises:
         NotFound: `run.not_found`.
@@ -199,10 +213,11 @@ async def get_run_outcome(
             gaps[key] = CoverageGap(*key, description, row["jobs"], [])
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
-    for step_id, jobs, names in await conn.fetch(_LATE_NAMES, workspace_id, run_id, max_subjects):
-        key = (step_id, JobStatus.SKIPPED.value, _FOUND_LATE)
-        subjects = [GapSubject(None, name, None) for name in names]
-        gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[_FOUND_LATE], jobs, subjects)
+    for statement in (_LATE_NAMES, _DEFERRED_SITES):
+        for step_id, reason, jobs, names in await conn.fetch(statement, workspace_id, run_id, max_subjects):
+            key = (step_id, JobStatus.SKIPPED.value, reason)
+            subjects = [GapSubject(None, name, None) for name in names]
+            gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[reason], jobs, subjects)
     programs = await list_program_usage(conn, workspace_id, run_id)
     return RunOutcome(_warning(run), programs, list(gaps.values()), run["rejected_records"])
 

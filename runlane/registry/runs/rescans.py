@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Rescans of one asset and retests of one finding.
 
-Both are ordinary runs that are limited to one host. They take their tool options, exclusions and rate limit
-from the latest scan that saw the asset or finding, so that they look at it in the same way.
+Both are ordinary runs that are limited to their hosts. They take their tool options, exclusions and rate
+limit from the latest scan that saw the asset or finding, so that they look at it in the same way.
 """
 
 from contextlib import suppress
@@ -18,11 +18,10 @@ from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import IMPORT_KIND
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
 from runlane.inventory import history
 from runlane.inventory.queries import get_finding
-from runlane.inventory.targets.selection import source_from_ids
+from runlane.inventory.targets.selection import source_from_hosts
 from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -75,13 +74,19 @@ class Retest:
     detail: str
 
 
-_ASSET: Final = f"""
-SELECT a.workspace_id, a.value, t.id AS target_id, ARRAY(
+_ASSET: Final = """
+SELECT a.workspace_id, a.id, a.value, ARRAY(
   SELECT port FROM asset_services
   WHERE workspace_id = $1 AND asset_id = $2 AND protocol = 'tcp' AND closed_at IS NULL) AS ports
-FROM assets a, {containing_sql("a")} t
-WHERE a.workspace_id = $1 AND a.id = $2
-ORDER BY t.path DESC LIMIT 1
+FROM assets a WHERE a.workspace_id = $1 AND a.id = $2 AND a.deleted_at IS NULL
+"""
+
+# A weakness of a service needs one host per address, and an exposure only the host that it is named after.
+_RETESTED_HOSTS: Final = """
+SELECT DISTINCT ON (l.address, CASE WHEN l.site <> '' THEN a.id END) a.id, a.value FROM finding_locations l
+JOIN vulnerabilities v ON v.id = l.finding_id AND v.verdict IS NULL JOIN assets a ON a.id = l.asset_id
+WHERE l.workspace_id = $1 AND l.finding_id = $2
+ORDER BY l.address, CASE WHEN l.site <> '' THEN a.id END, l.status <> 'open', a.id <> v.asset_id
 """
 
 # A retest's steps are too few to copy. `$3` is the category or ID of the tool that the scan must have used.
@@ -141,7 +146,7 @@ async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> S
 
 
 async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> StartRun:
-    """Build a run that resolves a finding's host, probes its port and repeats its check.
+    """Build a run that resolves a finding's hosts, probes its port and repeats its check.
 
     Raises:
         NotFound: `finding.not_found`.
@@ -161,11 +166,13 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
         detail = f"The tool that reported '{finding.check_id}' cannot repeat it alone. Scan the target again."
         raise Conflict(detail, code="finding.not_retestable")
 
+    rows = await conn.fetch(_RETESTED_HOSTS, workspace_id, finding_id)
+    hosts = {row["id"]: row["value"] for row in rows} or {finding.host_id: finding.host}
     tool = known[tool_id].tool
     port = finding.port if finding.protocol == "tcp" and not tool.names_only else None
     is_needed = {
         # An imported name may be unknown to our resolver, which must not count as its removal.
-        Category.SUBDOMAINS: earlier and parse_address(finding.host) is None,
+        Category.SUBDOMAINS: earlier and not all(map(parse_address, hosts.values())),
         Category.PORTS_SCANNER: port,
         Category.HTTP_PROBE: port and (finding.url or finding.tool_id is None or "url" in tool.web_context),
     }
@@ -180,7 +187,14 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
     with suppress(Invalid):  # A tool without this option runs all of its checks.
         definition = definition.with_config({tool_id: {"only": [finding.check_id]}})
     name = f"Retest of {finding.check_id} on {finding.host}"
-    return replace(run, definition=definition, name=name, port=port, rescan_of=finding_id)
+    return replace(
+        run,
+        definition=definition,
+        name=name,
+        port=port,
+        rescan_of=finding_id,
+        source=source_from_hosts(list(hosts)),
+    )
 
 
 async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tuple[UUID, RunStatus]:
@@ -256,8 +270,7 @@ async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Re
 
 async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:
     workspace_id, host = asset["workspace_id"], asset["value"]
-    source = source_from_ids([asset["target_id"]], host)
-    run = StartRun(workspace_id, _DEFAULT, (), host, Priority.HIGH, source=source)
+    run = StartRun(workspace_id, _DEFAULT, (), host, Priority.HIGH, source=source_from_hosts([asset["id"]]))
     if earlier is None:
         return run
     return replace(

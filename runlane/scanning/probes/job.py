@@ -153,6 +153,8 @@ class ProbeTarget:
     """For subdomain jobs, whether to resolve only `host`."""
     domain: str | None = None
     """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
+    site_only: bool = False
+    """Whether another job runs the service's checks that do not depend on the name."""
     was_web: bool = False
     """Whether the service has answered HTTP before."""
     known_findings: tuple[str, ...] = ()
@@ -290,6 +292,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
         is_exact=raw.get("is_exact") is True,
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
+        site_only=raw.get("site_only") is True,
         was_web=raw.get("was_web") is True,
         known_findings=_expect_texts(raw.get("known_findings", []), "target.known_findings"),
     )

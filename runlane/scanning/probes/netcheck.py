@@ -79,7 +79,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     address = await egress.resolve_target(job.target)
     if address is None:
         return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
-    checks = job.options.checks("netcheck")
+    checks = [
+        each for each in job.options.checks("netcheck") if each.detector == "tls" or not job.target.site_only
+    ]
     checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
     with job.omissions.isolate(f"Port {port}"):

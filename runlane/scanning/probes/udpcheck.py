@@ -94,6 +94,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     finished = {check.id for check in checks} - unfinished - unusable
     coverage = {
         "host": host,
+        "address": address,
         "checks": sorted(finished & answered),
         "ruled_out": sorted(finished & refused - answered),
     }
@@ -144,4 +145,5 @@ TOOL: Final = Tool(
     lab=Expectation("that the IPMI port is closed", "ipmi-exposed", {"only": ["ipmi-exposed"]}),
     timeout_s=120,
     parallelism=25,
+    ignores_names=True,
 )

@@ -111,6 +111,12 @@ class Witness:
             missing += " with scripts"
         return f"{front} (missing pages: {missing})"
 
+    @property
+    def only_redirects_to_https(self) -> bool:
+        responses = [page.response for page in (self.front, self.missing) if page]
+        targets = [(each.redirect.scheme, each.redirect.host) for each in responses if each.redirect]
+        return len(responses) == 2 and targets == [("https", each.url.host) for each in responses]
+
     def has_page(self, page: Page) -> bool:
         return any(own and own.description == page.description for own in (self.front, self.missing))
 

@@ -175,7 +175,8 @@ class _Checker:
         witness = self._witnesses[directory] = await Witness.take(self._client, url, page)
         # An ordinary site is spared the requests for products that it does not mention. An error, an API or
         # a page without a title could belong to any product.
-        is_ordinary = page is not None and page.status == 200 and bool(page.page.title)
+        has_title = page is not None and page.status == 200 and bool(page.page.title)
+        is_ordinary = has_title or witness.only_redirects_to_https
         # A site that wants a login for every path may count each request as a failed one, and lock up.
         is_locked = (
             page is not None
@@ -523,9 +524,9 @@ class _Checker:
         if evidence := find_match(self._rules[check], response):
             if not self._results.get((check, url)):
                 self._results[check, url] = True
-                await self._emit(
-                    check.finding(summary or evidence, url=str(url), host=url.host, port=url.port)
-                )
+                location = {"url": str(url), "host": url.host, "port": url.port}
+                etag = {"etag": tag[:200]} if (tag := response.headers.get("etag")) else {}
+                await self._emit(check.finding(summary or evidence, **location) | etag)
             return True
         if response.redirect and "Host" in self._rules[check].headers:
             response = self._index or response  # The redirect names the other host, so it cannot be followed.

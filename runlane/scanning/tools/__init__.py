@@ -142,6 +142,8 @@ class Tool:
     """The tool's version, which is recorded with each job attempt."""
     names_only: bool = False
     """Whether the tool scans only host names, so that IP addresses get no job."""
+    ignores_names: bool = False
+    """Whether a tool that checks hosts uses only their addresses, so that hosts can share its jobs."""
     accepts: Callable[[Mapping[str, Any], Mapping[str, object]], bool] = lambda _spec, _config: True
     """Returns whether a host or service gets a job, given the job's spec and the step's options."""
     web_context: tuple[Literal["domain", "url", "was_web", "known_findings"], ...] = ()

@@ -16,6 +16,8 @@ NON_WEB_SERVICES: Final = frozenset(
 )
 """Protocols that rule out HTTP on their port. RTSP, SIP and HTTP/2 often share a port with it."""
 
+_STARTTLS_SERVICES: Final = frozenset({"smtp", "imap", "pop3", "ftp"})
+
 VAGUE_VERSION: Final = r"\.[xX*]| - | or "
 """A pattern, for Python and PostgreSQL, that finds nmap's `2.0.8 or later` and `3.X - 4.X`."""
 
@@ -209,3 +211,8 @@ def merge_labels(labels: Iterable[str | None]) -> list[str]:
 def omit_binary(banner: str | None) -> str | None:
     """Return a banner unless it is binary, like MySQL's, whether raw or with nmap's escapes."""
     return None if re.search(r"[\x00-\x08\ufffd]|\\x(?:0[0-8]|FF)", banner or "") else banner
+
+
+def may_receive_name(service: str | None, *, is_tls: bool | None) -> bool:
+    """Return whether checks may tell a service the name by which it was reached, as HTTP and TLS do."""
+    return bool(is_tls) or service not in NON_WEB_SERVICES or service in _STARTTLS_SERVICES

@@ -506,7 +506,7 @@ SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
 class FindingRecord:
     """One match of a vulnerability check on a host, on a service or at a URL.
 
-    Matches with the same `key` count as one finding. The key is a hash of the check, host, port, URL path and
+    A host's matches with the same `key` are one finding. The key is a hash of the check, port, URL path and
     `discriminator`, a label that tells apart several findings of one check at one place. The key ignores the
     URL's query string, because scanners put random payloads there.
     """
@@ -536,6 +536,8 @@ class FindingRecord:
     epss_score: float | None = None
     cpe: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
+    etag: str | None = None
+    """The ETag of the response at `url`, which tells apart similar files of different sites."""
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
@@ -558,7 +560,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
     protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
     discriminator = fields.excerpt("discriminator", 500)
     return FindingRecord(
-        key=digest(check, host, port or "", url.path if url else protocol, discriminator or ""),
+        key=digest(check, port or "", url.path if url else protocol, discriminator or ""),
         check=check,
         name=fields.text("name", 500),
         severity=RecordSeverity(fields.one_of("severity", SEVERITIES)),
@@ -580,6 +582,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         epss_score=fields.score("epss_score", 1),
         cpe=fields.texts("cpe", 300, 20),
         tags=fields.texts("tags", 100, 50),
+        etag=fields.excerpt("etag", 200),
     )
 
 

@@ -13,6 +13,7 @@ from runlane.db import query
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.factories import LOCATE_FINDINGS
 
 pytestmark = pytest.mark.integration
 
@@ -60,6 +61,7 @@ async def _populate(api: ApiHarness, caller: Caller) -> Tenant:
     run = await api.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
     await api.pool.execute(_INVENTORY, caller.workspace_id, UUID(target), UUID(run), b"h" * 32)
+    await api.pool.execute(LOCATE_FINDINGS)
     return Tenant(caller, target, run, job)
 
 

@@ -15,7 +15,7 @@ from runlane.inventory.projects import membership
 from runlane.knowledge import truth
 from runlane.registry.policies import rate_limits
 from tests.support.databases import Database
-from tests.support.factories import insert_workspace
+from tests.support.factories import LOCATE_FINDINGS, insert_workspace
 from tests.support.query_plans import count_discarded_rows, count_rows_read
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # Rows are inserted without events.
@@ -91,6 +91,7 @@ async def populate(pool: Pool, workspace_id: UUID) -> None:
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL enable_hashjoin = on; SET LOCAL enable_nestloop = off")
         await conn.execute(POPULATE, workspace_id, ROWS)
+        await conn.execute(LOCATE_FINDINGS)
         await conn.execute("DISCARD PLANS")
 
 
@@ -205,6 +206,7 @@ async def test_run_end_looks_up_each_target_by_id(
 async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UUID) -> None:
     other = await insert_workspace(pool, "other", [])
     await pool.execute(POPULATE, other, 1)
+    await pool.execute(LOCATE_FINDINGS)
     asset_ids, services, findings, projects, slots = [
         await choose(pool, other, table)
         for table in ("assets", "asset_services", "vulnerabilities", "projects", "knowledge_slots")

@@ -10,6 +10,7 @@ import pytest_asyncio
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, select, signed_in, text_of
+from tests.support.factories import LOCATE_FINDINGS
 
 pytestmark = pytest.mark.integration
 
@@ -51,6 +52,7 @@ async def target_id(api: ApiHarness, caller: Caller) -> str:
     target = (await caller.http.post("/v1/targets", json={"value": "corp.test"})).json()
     for host, addresses in ADDRESSES.items():
         await api.pool.execute(_INSERT, caller.workspace_id, host, addresses)
+    await api.pool.execute(LOCATE_FINDINGS)
     return str(target["id"])
 
 
@@ -156,6 +158,7 @@ async def test_hosts_sort_by_their_riskiest_open_finding(api: ApiHarness, caller
              ('corp.test', 'high', 'open'), ('corp.test', 'high', 'open'),
              ('x.eu.corp.test', 'critical', 'false_positive')) v (value, severity, status) USING (value)"""
     )
+    await api.pool.execute(LOCATE_FINDINGS)
     names, query = [], {"sort": "-risk", "limit": "1"}
     while query.get("after", True):
         page = (await caller.http.get("/v1/hosts", params=query)).json()

@@ -160,7 +160,7 @@ async def test_summaries_and_reports_count_a_shared_finding_once(workspace: Work
     [asset] = await workspace.items("hosts", host="a.dev.lab.test")
     async with pool.acquire() as conn:
         changed = {(workspace.caller.workspace_id, UUID(asset["id"]))}
-        await summaries.mark_stale(conn, AffectedResources(set(), changed, set()))
+        await summaries.mark_stale(conn, AffectedResources(set(), changed, set(), set()))
         await summaries.refresh_stale(conn, 10)
 
     assert (alerts, asset["is_primary"]) == ([2, 1], True)

@@ -12,7 +12,7 @@ from tests.support.registry.merge_harness import MergeHarness
 pytestmark = pytest.mark.integration
 
 PER_SEVERITY = 6_000
-MAX_BUFFERS = 25  # Reading past the findings of another severity would take hundreds.
+MAX_BUFFERS = 75  # With the locations and planning. Reading past another severity would take hundreds.
 INSERT_FINDINGS = """
 INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, first_seen,
                              last_seen)

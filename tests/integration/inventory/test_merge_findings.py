@@ -314,7 +314,8 @@ async def test_finding_of_two_tools_is_stored_once_and_resolved_by_the_builtin_c
         )
 
     row = await merge_harness.row(ROW)
-    assert (row["evidence"], row["profile_key"], row["status"]) == ("HEAD", None, "resolved")
+    location = await merge_harness.row("SELECT profile_key FROM finding_locations WHERE workspace_id = $1")
+    assert (row["evidence"], location["profile_key"], row["status"]) == ("HEAD", None, "resolved")
 
 
 @pytest.mark.parametrize(("tags", "misses"), [(["nginx"], 0), (["nginx", "tomcat"], 1), ([], 1)])

@@ -117,6 +117,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
 
     for minute in (4, 5):
         job = harness.job(FINDINGS, minute=minutes_from_now(minute), coverage=COVERAGE)
+        await pool.execute("UPDATE job_histories SET created_at = $1", job.observed_at)  # Another run
         await harness.merge(FINDINGS, job)
 
     assert [(await get_finding(caller, key))["status"] for key in (one, other)] == [

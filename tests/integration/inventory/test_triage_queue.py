@@ -18,6 +18,7 @@ from runlane.workspaces.members import save_member
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.console.client import MEMBER, links_of, signed_in, text_of
+from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
 
@@ -80,6 +81,7 @@ class Queue:
 async def queue(api: ApiHarness, merge_harness: MergeHarness) -> AsyncIterator[Queue]:
     shop_id = await merge_harness.add_asset("shop.lab.test")
     await merge_harness.rows(INSERT, UPGRADE)
+    await merge_harness.pool.execute(LOCATE_FINDINGS)
     await merge_harness.rows(PROJECT, shop_id)
     async with api.pool.acquire() as conn, conn.transaction():
         await save_member(conn, merge_harness.workspace_id, MEMBER, "operators")
@@ -212,6 +214,7 @@ async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
         "UPDATE vulnerabilities SET accepted_until = '2020-01-01' WHERE name IN ('likely', 'hsts')"
     )
     await api.pool.execute("DELETE FROM vulnerabilities WHERE name = 'env'")
+    await api.pool.execute("UPDATE vulnerabilities SET is_alerted = true WHERE name = 'likely'")
     await api.pool.execute("UPDATE assets SET gone_at = now() WHERE id = $1", queue.shop_id)
 
     async with api.pool.acquire() as conn, conn.transaction():
@@ -309,6 +312,7 @@ async def test_run_includes_the_exposures_of_the_services_that_it_saw(
     await merge_harness.pool.execute(
         "UPDATE vulnerabilities SET service_id = (SELECT id FROM asset_services) WHERE name ~ 'likely'"
     )
+    await merge_harness.pool.execute(f"DELETE FROM finding_locations; {LOCATE_FINDINGS}")  # noqa: S608
     await queue.change("unlikely", status="resolved", reason="Fixed")
 
     report = await queue.get(f"report?run={merge_harness.run_id}")

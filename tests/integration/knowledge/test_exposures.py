@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from runlane.bridge.bus.audit import AuditContext
-from runlane.inventory.triage import FindingStatus, update_findings
+from runlane.inventory.triage import FindingChanges, FindingStatus, update_findings
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
@@ -179,3 +179,46 @@ async def test_asset_deleted_during_matching_does_not_keep_out_the_others(
     await pipeline.add("a.json", osv())
 
     assert [each.host for each in await pipeline.exposed()] == ["kept.test"]
+
+
+async def place_services(pipeline: Pipeline, addresses: dict[str, str]) -> None:
+    """Give each host an address, on which a scan saw its service."""
+    await pipeline.pool.executemany(
+        """WITH a AS (UPDATE assets SET addresses = ARRAY[$3::text::inet]
+                      WHERE (workspace_id, value) = ($1, $2) RETURNING id)
+           INSERT INTO ports (workspace_id, asset_id, address, port, protocol, first_seen, last_seen)
+           SELECT $1, id, $3::text::inet, 80, 'tcp', now(), now() FROM a""",
+        [(pipeline.workspace_id, *each) for each in addresses.items()],
+    )
+    await pipeline.rescan()
+
+
+async def test_names_of_a_service_share_its_exposure_also_when_they_move(pipeline: Pipeline) -> None:
+    for host, version in {"a.test": "1.24.0", "b.test": "1.24.0", "other.test": "1.23.0"}.items():
+        await pipeline.add_service(host, f"nginx/{version}")
+    await place_services(pipeline, dict.fromkeys(("a.test", "b.test", "other.test"), "127.3.0.1"))
+    await pipeline.add("a.json", osv())
+    before = {each.id: each.hosts for each in await pipeline.exposed()}
+
+    await place_services(pipeline, dict.fromkeys(("a.test", "b.test", "other.test"), "127.3.0.2"))
+
+    assert sorted(before.values()) == [["a.test", "b.test"], ["other.test"]]
+    after = await pipeline.exposed()
+    assert {each.id: each.hosts for each in after} == before
+    assert [each.addresses for each in after] == [["127.3.0.2"]] * 2
+    assert await pipeline.alerts() == [("detected", CVE)] * 2
+
+
+async def test_exposures_that_turn_out_to_be_one_keep_the_triage(pipeline: Pipeline) -> None:
+    for host in ("a.test", "b.test"):
+        await pipeline.add_service(host, "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+    triaged, duplicate = sorted(await pipeline.exposed(), key=lambda each: each.host, reverse=True)
+    async with pipeline.session() as session:
+        change: FindingChanges = {"status": FindingStatus.FALSE_POSITIVE}
+        await update_findings(session.conn, pipeline.workspace_id, [triaged.id], change, AuditContext())
+
+    await place_services(pipeline, dict.fromkeys(("a.test", "b.test"), "127.3.0.1"))
+
+    statuses = dict(await pipeline.rows("id, status", "vulnerabilities"))
+    assert statuses == {triaged.id: "false_positive", duplicate.id: "closed"}

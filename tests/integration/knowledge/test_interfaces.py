@@ -12,6 +12,7 @@ from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 from runlane.work.kinds import DOCUMENT_KINDS
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.cli import Terminal
+from tests.support.factories import LOCATE_FINDINGS
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, osv
 from tests.support.knowledge.pipeline import Pipeline
 
@@ -140,6 +141,7 @@ async def test_reports_and_findings_include_advisories(pipeline: Pipeline, calle
            FROM asset_services WHERE server = 'nginx/1.24.0' RETURNING id""",
         [CVE],
     )
+    await pipeline.pool.execute(LOCATE_FINDINGS)
 
     finding = (await caller.http.get(f"/v1/findings/{finding_id}")).json()
     await pipeline.rescan()

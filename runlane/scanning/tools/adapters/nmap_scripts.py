@@ -288,7 +288,9 @@ TOOL: Final = Tool(
     min_batch=12,
     large_max_batch=50,
     rate_control=RateControl.UNSUPPORTED,  # Scripts ignore --max-rate.
-    accepts=lambda spec, _config: spec["tls"] or spec["service"] in SERVICE_SCRIPTS,
+    accepts=lambda spec, _config: (
+        spec["tls"] or spec["service"] in (("http",) if spec.get("site_only") else SERVICE_SCRIPTS)
+    ),
     confirms_passes=False,
     web_context=("known_findings",),
 )

@@ -25,7 +25,7 @@ from runlane.inventory.projects.service import ProjectUpdate, create_project, de
 from runlane.registry.automation import triggers
 from runlane.settings import Settings
 from tests.support.bus.event_bus import lane, produce, relay, running
-from tests.support.factories import insert_target, insert_workspace
+from tests.support.factories import LOCATE_FINDINGS, insert_target, insert_workspace
 from tests.support.query_plans import plan
 from tests.support.registry.merge_harness import START
 from tests.support.waiting import until
@@ -132,6 +132,7 @@ async def insert_asset(pool: Pool, workspace_id: UUID, spec: AssetSpec) -> UUID:
                VALUES ($1, $2, 'x', 'x', $3::text, sha256(($2::uuid::text || $3)::bytea), $4, $4)""",
             workspace_id, asset_id, level, START,
         )  # fmt: skip
+        await pool.execute(LOCATE_FINDINGS)
     return asset_id
 
 

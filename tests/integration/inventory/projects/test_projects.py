@@ -19,6 +19,7 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
+from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.merge_harness import START
 from tests.support.registry.triggers import end_runs, list_run_hops, relay, save
 
@@ -78,6 +79,7 @@ async def insert_finding(pool: Pool, caller: Caller, asset_id: UUID, severity: s
            VALUES ($1, $2, 'x', 'x', $3, sha256($2::uuid::text::bytea), $4, $4) RETURNING id""",
         caller.workspace_id, asset_id, severity, START,
     )  # fmt: skip
+    await pool.execute(LOCATE_FINDINGS)
     return found
 
 

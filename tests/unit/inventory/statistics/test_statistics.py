@@ -53,17 +53,17 @@ def test_findings_are_counted_by_their_required_severity() -> None:
 
 
 def test_affected_resources_come_from_required_event_ids() -> None:
-    target, asset, run = uuid4(), uuid4(), uuid4()
+    target, asset, run, finding = uuid4(), uuid4(), uuid4(), uuid4()
     found = find_affected(
         [
             event("asset.discovered", target_id=str(target), asset_id=str(asset)),
-            event("vulnerability.resolved", asset_id=str(asset)),
+            event("vulnerability.resolved", asset_id=str(asset), vulnerability_id=str(finding)),
             event("workflow.run.completed", run_id=str(run)),
             event("job.completed"),
         ]
     )
 
-    assert found == ({(WORKSPACE, target)}, {(WORKSPACE, asset)}, {(WORKSPACE, run)})
+    assert found == ({(WORKSPACE, target)}, {(WORKSPACE, asset)}, {(WORKSPACE, run)}, {(WORKSPACE, finding)})
     with pytest.raises(Invalid):
         find_affected([event("asset.port.opened", asset_id="none")])
 

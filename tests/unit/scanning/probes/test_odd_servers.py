@@ -143,6 +143,18 @@ async def test_site_that_hides_every_path_is_reported(
     assert result.reason == reason
 
 
+async def test_port_that_only_redirects_to_https_is_spared_the_checks_for_products() -> None:
+    async def list_requests(location: str) -> set[str]:
+        async with serve_http(lambda _: Reply(status=301, headers={"Location": location})) as server:
+            await Site(server.port).scan(webcheck.run_job)
+        return set(server.targets)
+
+    upgraded, moved = await list_requests("https://app.test/"), await list_requests("https://sso.test/")
+
+    assert "/.env" in upgraded
+    assert len(upgraded) < len(moved)
+
+
 @pytest.mark.parametrize("known", [(), ("/.env",)])
 @pytest.mark.parametrize(
     "block", [page("<title>One moment</title>"), Reply(status=302, headers={"Location": "https://a.test/"})]

@@ -1,0 +1,289 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The rules that decide which finding a reported weakness belongs to.
+
+A weakness of a service is one finding for all hosts on its address, and follows a name to a new address. A
+weakness of a site is one finding for all addresses of its name, and for the hosts that reach the same site.
+
+Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from runlane.core.addresses import parse_address
+from runlane.core.hosts import normalize_host
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.inventory import events
+from runlane.inventory.locations import get_run_starts, has_left_sql
+from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
+from runlane.inventory.subjects import PinnedAsset, fetch_sharing_assets
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.products import may_receive_name
+from runlane.scanning.tools.records import FindingRecord, digest
+
+_AUTHORITY: Final = re.compile(r"(?<=://)[^/\s]+")
+
+
+@dataclass(frozen=True, slots=True)
+class _Service:
+    asset_id: UUID
+    port: int
+    id: UUID
+    service: str | None
+    is_tls: bool | None
+    status: int | None
+    title: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class CheckJob:
+    """A job of a check tool, and what it checked."""
+
+    job: MergeJob
+    asset_id: UUID
+    host: str
+    network_id: UUID | None
+    address: str | None
+    """None if it is unknown, as in an imported result about a name."""
+    coverage: CheckCoverage | None
+    run_started_at: datetime
+    shared_with: Sequence[UUID]
+    """The other hosts on the address, for which this job ran the checks that do not depend on a name."""
+    is_site_only: bool
+    """Whether another job ran those checks instead."""
+    has_deferred: bool
+    """Whether some of the site's addresses were left to later runs."""
+    services: Mapping[int, _Service]
+
+
+@dataclass(slots=True)
+class Sighting:
+    """One job's report of a weakness. `assign_findings` completes it."""
+
+    check: CheckJob
+    record: FindingRecord
+    address: str | None = field(init=False)
+    site: bytes = field(init=False)
+    """Equal for hosts that show the same site on an address. Empty if the weakness depends on no name."""
+    fingerprint: bytes = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.address = self.check.address if self.record.port else None
+        self.site = _identify_site(self.check, self.record)
+
+    @property
+    def asset_ids(self) -> Sequence[UUID]:
+        return [self.check.asset_id, *(() if self.site else self.check.shared_with)]
+
+    @property
+    def service_key(self) -> "_ServiceKey":
+        return self.check.job.workspace_id, self.check.network_id, self.address, self.site, self.record.key
+
+
+_ServiceKey: TypeAlias = tuple[UUID, UUID | None, str | None, bytes, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class _Location:
+    asset_id: UUID
+    key: bytes
+    fingerprint: bytes
+    address: str | None
+    last_seen: datetime
+    has_left: bool = False
+    is_held: bool = False
+    """Whether the address has left this host, but another host still has the weakness there."""
+
+
+_SPECS: Final = """
+SELECT j.id, j.spec - 'shared_with' AS spec
+FROM jobs j JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) USING (workspace_id, id)
+"""
+
+_SERVICES: Final = """
+SELECT s.* FROM asset_services s
+JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, asset_id) USING (workspace_id, asset_id)
+WHERE s.protocol = 'tcp'
+"""
+
+
+async def describe_jobs(
+    conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset]
+) -> dict[UUID, CheckJob]:
+    """Return what each job checked, by job ID. Jobs whose asset was deleted are omitted."""
+    scanned = [(job, job.asset_id) for job in jobs if job.asset_id and job.asset_id in assets]
+    if not scanned:
+        return {}
+    rows = await conn.fetch(_SPECS, *columns([(job.workspace_id, job.job_id) for job in jobs]))
+    specs = {row["id"]: row["spec"] for row in rows}
+    shared: dict[UUID, list[UUID]] = defaultdict(list)
+    for row in await fetch_sharing_assets(conn, jobs):
+        shared[row["job_id"]].append(row["id"])
+    services: dict[UUID, dict[int, _Service]] = defaultdict(dict)
+    keys = columns(list({(job.workspace_id, asset_id) for job, asset_id in scanned}))
+    for service in await query.fetch_all(conn, _SERVICES, _Service, *keys):
+        services[service.asset_id][service.port] = service
+    starts = await get_run_starts(conn, [job.run_id for job in jobs])
+    described = {}
+    for job, asset_id in scanned:
+        asset, spec, coverage = assets[asset_id], specs.get(job.job_id, {}), check_coverage(job.coverage)
+        only_address = min(asset.addresses) if len(asset.addresses) == 1 else None
+        address = str(spec.get("address") or only_address or job.coverage.get("address"))
+        described[job.job_id] = CheckJob(
+            job,
+            asset_id,
+            asset.value,
+            asset.network_id,
+            normalize_host(address) if parse_address(address) else None,
+            coverage if coverage and coverage.host in asset.hosts else None,
+            starts[job.run_id],
+            shared[job.job_id],
+            is_site_only="site_only" in spec,
+            has_deferred="deferred" in spec,
+            services=services[asset_id],
+        )
+    return described
+
+
+def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
+    """Hash what shows that two hosts reach the same site. Without such evidence, hash the host itself."""
+    own, service = digest(str(check.asset_id)), check.services.get(record.port or 0)
+    if record.port is None:
+        return own
+    if record.url is None:
+        if known := builtin_checks().get(record.check):
+            depends_on_name = known.detector == "tls"
+        else:
+            depends_on_name = record.protocol == "tcp" and not (
+                service and not may_receive_name(service.service, is_tls=service.is_tls)
+            )
+        if not depends_on_name:
+            return b""
+        return digest(record.evidence) if record.evidence else own
+    if not (front := check.coverage and check.coverage.witness.get("/")):
+        if service is None or service.status is None:
+            return own
+        front = f"{service.status} {service.title}"
+    evidence = (record.evidence or "").replace(check.host, "")
+    return digest(_AUTHORITY.sub("", f"{front} {evidence}"), record.etag or "")
+
+
+_OF_HOSTS: Final = f"""
+SELECT l.asset_id, l.key, host(l.address) AS address, l.last_seen, found.has_left,
+  (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id), found.has_left AND EXISTS (
+    SELECT FROM finding_locations o, LATERAL (SELECT * FROM assets WHERE id = o.asset_id OFFSET 0) h
+    WHERE o.finding_id = l.finding_id AND o.status = 'open' AND NOT {has_left_sql("o.address", "h")}
+      AND NOT EXISTS (SELECT FROM asset_services WHERE id = o.service_id AND missed > 0) OFFSET 0) AS is_held
+FROM unnest($1::uuid[], $2::uuid[], $3::bytea[]) AS k (workspace_id, asset_id, key),
+  LATERAL (SELECT * FROM finding_locations
+           WHERE (workspace_id, asset_id, key) = (k.workspace_id, k.asset_id, k.key) OFFSET 0) l,
+  LATERAL (SELECT {has_left_sql("l.address", "a")} AS has_left
+           FROM assets a WHERE id = l.asset_id OFFSET 0) found
+ORDER BY l.last_seen DESC, l.address
+"""
+
+_OF_SERVICES: Final = """
+SELECT k.number, (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id)
+FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::bytea[], $5::bytea[])
+    WITH ORDINALITY AS k (workspace_id, network_id, address, site, key, number),
+  LATERAL (SELECT * FROM finding_locations l
+           WHERE (workspace_id, address, site, key) = (k.workspace_id, k.address::inet, k.site, k.key)
+             AND (SELECT network_id IS NOT DISTINCT FROM k.network_id AND deleted_at IS NULL FROM assets
+                  WHERE id = l.asset_id)
+           LIMIT 1) l
+"""
+
+
+async def assign_findings(conn: Connection, sightings: Sequence[Sighting], tracker: MergeTracker) -> None:
+    """Give each sighting the fingerprint of its finding. Combine the findings that turn out to be one."""
+    hosts = {
+        (s.check.job.workspace_id, asset_id, s.record.key) for s in sightings for asset_id in s.asset_ids
+    }
+    by_host: dict[tuple[UUID, bytes], list[_Location]] = defaultdict(list)
+    for location in await query.fetch_all(conn, _OF_HOSTS, _Location, *columns(list(hosts))):
+        by_host[location.asset_id, location.key].append(location)
+    services = list({each.service_key for each in sightings})
+    by_service = {services[n - 1]: found for n, found in await conn.fetch(_OF_SERVICES, *columns(services))}
+    stored = {*by_service.values(), *(each.fingerprint for known in by_host.values() for each in known)}
+    successors: dict[bytes, bytes] = {}
+
+    def follow(fingerprint: bytes) -> bytes:
+        return follow(successors[fingerprint]) if fingerprint in successors else fingerprint
+
+    for each in sorted(sightings, key=lambda each: (each.check.job.observed_at, each.check.job.job_id)):
+        key, job = each.record.key, each.check.job
+        known = [by_host[asset_id, key] for asset_id in each.asset_ids]
+        if each.address is None and known[0]:
+            each.address = known[0][0].address
+        linked = set(map(follow, _link(each, known, by_service.get(each.service_key))))
+        if len(existing := linked & stored) > 1:
+            each.fingerprint = await _combine(conn, job, existing, tracker)
+        else:
+            place = (each.check.network_id, each.check.asset_id, key.hex(), "" if each.site else each.address)
+            each.fingerprint = min(existing or linked, default=follow(digest(*map(str, place))))
+        successors |= dict.fromkeys(linked - {each.fingerprint}, each.fingerprint)
+        for asset_id, locations in zip(each.asset_ids, known, strict=True):
+            if all(location.address != each.address for location in locations):
+                locations.append(_Location(asset_id, key, each.fingerprint, each.address, job.observed_at))
+        if each.address is not None:
+            by_service[each.service_key] = each.fingerprint
+    for each in sightings:
+        each.fingerprint = follow(each.fingerprint)
+
+
+def _link(sighting: Sighting, by_host: Sequence[list[_Location]], of_service: bytes | None) -> list[bytes]:
+    """Return the fingerprints of the findings that are about the same weakness as a sighting."""
+    known = [each for locations in by_host for each in locations]
+    if here := [each.fingerprint for each in known if each.address == sighting.address]:
+        return here
+    linked = [of_service] if of_service else []
+    if sighting.site:
+        return linked + [each.fingerprint for each in known]
+    # The service takes over one finding from the former addresses of each of its names.
+    taken = {
+        each.fingerprint
+        for each in known
+        if not each.has_left or each.last_seen >= sighting.check.run_started_at
+    }
+    for locations in by_host:
+        free = (
+            each for each in locations if each.fingerprint not in taken and not (of_service and each.is_held)
+        )
+        linked += [each.fingerprint for each in free][:1]
+    return linked
+
+
+# The finding that stays is the one that people have worked on.
+_RANK: Final = """
+SELECT * FROM (SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND fingerprint = ANY ($2)
+               ORDER BY fingerprint FOR NO KEY UPDATE) v
+ORDER BY status IN ('resolved', 'closed'), num_nonnulls(triage, assignee_id, due_on, severity_override) = 0,
+  status IN ('accepted', 'false_positive'), id
+"""
+
+_CLOSE_DUPLICATES: Final = """
+WITH moved AS (UPDATE finding_locations SET finding_id = $1, observed_id = $1 WHERE finding_id = ANY ($2))
+UPDATE vulnerabilities
+SET status = 'closed', closed_at = $3, unreachable_at = NULL, accepted_until = NULL, triage = NULL,
+  status_reason = 'It is the same weakness as finding ' || $1::uuid || '.'
+WHERE id = ANY ($2) AND status NOT IN ('resolved', 'closed')
+RETURNING workspace_id, id, asset_id, check_id, effective_severity AS severity, closed_at AS at,
+  old.status AS before
+"""
+
+
+async def _combine(conn: Connection, job: MergeJob, fingerprints: set[bytes], tracker: MergeTracker) -> bytes:
+    """Give one of these findings the locations of the others, close them, and return its fingerprint."""
+    kept, *others = await conn.fetch(_RANK, job.workspace_id, fingerprints)
+    for row in await conn.fetch(
+        _CLOSE_DUPLICATES, kept["id"], [each["id"] for each in others], job.observed_at
+    ):
+        change = query.to_row(row, events.FindingChange)
+        tracker.events.append(events.vulnerability_changed(change, job.run_id, row["before"], "closed"))
+    return bytes(kept["fingerprint"])

@@ -1,0 +1,77 @@
+# SQL interpolates only constants; values are bound parameters.
+"""The division of a step's checks into jobs: one per service, and one per site and address.
+
+Only HTTP and TLS tell a server which name was used. All other checks run once per address and port, in a job
+whose `spec.shared_with` lists the other hosts. Where the name matters, these hosts get a job with
+`spec.site_only` too.
+
+Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
+"""
+
+from typing import Final
+
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.registry.jobs import port_jobs
+from runlane.registry.jobs.port_jobs import Subject
+from runlane.scanning.tools import FanOut, Tool
+from runlane.scanning.tools.products import may_receive_name
+
+MAX_SITE_ADDRESSES: Final = 4
+"""Addresses on which one run checks a site. Later runs check the others in turn."""
+
+# An alias stores no addresses, so it gets those that this run scanned.
+# A retest begins with the addresses that have its finding.
+_ADDRESSES: Final = """
+SELECT s.id, ARRAY(
+  SELECT host(p.address) FROM ports p
+  WHERE (p.workspace_id, p.asset_id, p.port, p.protocol) = (s.workspace_id, s.asset_id, s.port, s.protocol)
+    AND p.closed_at IS NULL AND p.missed = 0
+    AND CASE WHEN a.addresses <> '{}' THEN p.address = ANY (a.addresses) ELSE p.last_seen >= h.created_at END
+  ORDER BY NOT EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = h.rescan_of AND l.asset_id = a.id
+                         AND l.address = p.address AND l.status <> 'resolved' OFFSET 0),
+    p.checked_at -> $tool_id::text NULLS FIRST, p.address) AS addresses
+FROM job_histories h, unnest($service_ids::uuid[]) wanted,
+  LATERAL (SELECT * FROM asset_services WHERE id = wanted OFFSET 0) s,
+  LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
+WHERE h.workspace_id = $workspace_id AND h.id = $run_id
+"""
+
+
+async def plan_check_jobs(
+    conn: Connection, step: Record, tool: Tool, subjects: list[Subject]
+) -> list[Subject]:
+    """Return the jobs of a check tool for a chunk of hosts or services."""
+    if tool.ignores_names:
+        hosts = port_jobs.follow_aliases(subjects)
+        return await port_jobs.share_jobs(conn, step, port_jobs.split_by_address(hosts))
+    if tool.fans_out not in (FanOut.SERVICES, FanOut.WEB_SERVICES):
+        return subjects
+    context = {name: step[name] for name in ("workspace_id", "run_id", "tool_id")}
+    ids = [each["service_id"] for each in subjects]
+    rows = await query.fetch_records(conn, _ADDRESSES, service_ids=ids, **context)
+    addresses = {row["id"]: row["addresses"] for row in rows}
+    sites = [_choose_addresses(tool, each, addresses[each["service_id"]]) for each in subjects]
+    jobs = port_jobs.split_by_address(sites)
+    if tool.fans_out is FanOut.WEB_SERVICES:
+        return jobs
+    first = await port_jobs.share_jobs(conn, step, jobs)
+    keys = {(each["subject_id"], each["spec"]["address"]) for each in first}
+    others = (
+        each | {"spec": each["spec"] | {"site_only": True}}
+        for each in jobs
+        if _is_site(tool, each) and (each["subject_id"], each["spec"]["address"]) not in keys
+    )
+    return first + [each for each in others if tool.accepts(each["spec"], step["config"])]
+
+
+def _is_site(tool: Tool, subject: Subject) -> bool:
+    spec = subject["spec"]
+    return tool.fans_out is FanOut.WEB_SERVICES or may_receive_name(spec["service"], is_tls=spec["tls"])
+
+
+def _choose_addresses(tool: Tool, subject: Subject, addresses: list[str]) -> Subject:
+    if len(addresses) <= MAX_SITE_ADDRESSES or not _is_site(tool, subject):
+        return subject | {"addresses": addresses}
+    spec = subject["spec"] | {"deferred": addresses[MAX_SITE_ADDRESSES:]}
+    return subject | {"addresses": addresses[:MAX_SITE_ADDRESSES], "spec": spec}

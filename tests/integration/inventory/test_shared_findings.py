@@ -1,0 +1,249 @@
+"""One finding per weakness, however many names and addresses lead to it."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from lanes.sinks.integrations import IntegrationsSink
+from runlane.bridge.events import BusEvent
+from runlane.db.connection import Record
+from runlane.registry.jobs import admission
+from runlane.scanning.tools import Category
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.merge_harness import MergeHarness, types
+
+pytestmark = pytest.mark.integration
+
+RANGE = "127.3.0.0/29"
+STEPS = {
+    "dnsprobe": [],
+    "portprobe": ["dnsprobe"],
+    "webprobe": ["portprobe"],
+    "netcheck": ["portprobe"],
+    "webcheck": ["webprobe"],
+}
+REDIS, ENV = "redis-no-auth", "exposed-env"
+PORTS = {REDIS: (6379, "redis"), ENV: (80, "http")}
+
+
+@dataclass
+class Estate:
+    """Simulated servers and DNS records. Runs get their real jobs, whose results are merged."""
+
+    api: ApiHarness
+    caller: Caller
+    names: dict[str, list[str] | str] = field(default_factory=dict)
+    """Each name's addresses, or its canonical name."""
+    servers: dict[str, set[str]] = field(default_factory=dict)
+    """Each address's weaknesses."""
+    events: Counter[str] = field(default_factory=Counter)
+    checked: list[tuple[str, str, int]] = field(default_factory=list)
+    """The tool, address and port of the latest run's checks."""
+
+    async def post(self, path: str, **body: object) -> Any:
+        response = await self.caller.http.post(f"/v1/{path}", json=body)
+        assert response.is_success, response.text
+        return response.json()
+
+    async def findings(self, check: str | None = None, **query: str) -> Any:
+        statuses = ["open", "unreachable", "resolved", "false_positive"]
+        params = {"status": statuses, **query, **({"check": check} if check else {})}
+        return (await self.caller.http.get("/v1/findings", params=params)).json()["items"]
+
+    def resolve(self, host: str) -> list[str]:
+        answer = self.names.get(host, [host] if host[0].isdigit() else [])
+        return self.resolve(answer) if isinstance(answer, str) else answer
+
+    async def scan(self, target: str) -> UUID:
+        await self.caller.http.post("/v1/targets", json={"value": target})
+        definition = {
+            "name": "t",
+            "jobs": {tool: {"run": tool, "needs": needs} for tool, needs in STEPS.items()},
+        }
+        run_id = UUID((await self.post("runs", definition=definition, scope={"targets": [target]}))["run_id"])
+        harness, self.checked = (
+            MergeHarness(self.api.pool, self.caller.workspace_id, run_id, uuid4(), uuid4()),
+            [],
+        )
+        for step in STEPS:
+            async with self.api.pool.acquire() as conn, conn.transaction():
+                await admission.open_step(conn, run_id, step)
+                while not (await admission.admit_chunk(conn, run_id, step)).is_done:
+                    pass
+            statement = (
+                "SELECT * FROM jobs WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 ORDER BY id"
+            )
+            for job in await harness.rows(statement, run_id, step):
+                records, coverage = self._answer(job)
+                category, ids = Category(job["category"]), ("target_id", "asset_id", "service_id", "tool_id")
+                details = {
+                    "job_id": job["id"],
+                    "observed_at": datetime.now(UTC),
+                    **{key: job[key] for key in ids},
+                }
+                result = harness.job(category, *records, coverage=coverage, **details)
+                merged = await harness.merge(category, result)
+                self.events.update(types(merged))
+                async with self.api.pool.acquire() as conn, conn.transaction():
+                    sink, events = (
+                        IntegrationsSink(),
+                        [BusEvent(each, 1, result.observed_at) for each in merged.envelopes],
+                    )
+                    await sink.handle(conn, await sink.select_relevant(conn, events))
+        await self.post(f"runs/{run_id}/cancel")
+        return run_id
+
+    def _answer(self, job: Record) -> tuple[list[Any], dict[str, Any]]:
+        tool, spec = job["tool_id"], job["spec"]
+        host, address, port = spec["host"], spec["address"], spec.get("port")
+        if tool == "dnsprobe":
+            return [
+                {"name": name, "records": {"CNAME": [answer]} if isinstance(answer, str) else {"A": answer}}
+                for name, answer in self.names.items()
+            ], {}
+        if tool == "portprobe":
+            addresses = [address] if address else self.resolve(host)
+            return [
+                {"address": each, "port": number, "protocol": "tcp", "service": service, "tls": False}
+                for each in addresses
+                if each in self.servers
+                for number, service in PORTS.values()
+            ], {"addresses": addresses, "ports": "80,6379"}
+        if tool == "webprobe":
+            return [{"url": f"http://{host}/", "status": 200}], {}
+        self.checked.append((tool, address, port))
+        if (tool, port) == ("netcheck", 80):
+            return [], {"host": host, "port": port}
+        check, place = (
+            (ENV, {"url": f"http://{host}/.env"}) if port == 80 else (REDIS, {"host": host, "port": port})
+        )
+        found = {"check": check, "name": check, "severity": "high", "evidence": "Seen", **place}
+        coverage = {"host": host, "port": port, "checks": [check]}
+        proof = {"witness": {"/": "HTTP 200 'Shop'"}} if port == 80 else {"verified": [check]}
+        return [found] if check in self.servers.get(address, ()) else [], coverage | proof
+
+
+@pytest.fixture
+def estate(api: ApiHarness, caller: Caller) -> Estate:
+    return Estate(api, caller)
+
+
+async def test_service_is_checked_once_for_ten_names(estate: Estate) -> None:
+    estate.names = {f"db{number}.lab.test": ["127.3.0.1"] for number in range(10)}
+    estate.servers = {"127.3.0.1": {REDIS}}
+
+    await estate.scan("lab.test")
+
+    assert estate.checked.count(("netcheck", "127.3.0.1", 6379)) == 1
+    [finding] = await estate.findings()
+    assert (finding["hosts"], finding["addresses"]) == (sorted(estate.names), ["127.3.0.1"])
+    assert await estate.findings(host="db7.lab.test") == [finding]
+
+
+@pytest.mark.parametrize("weak", ["127.3.0.1", "127.3.0.6"])
+async def test_addresses_of_a_site_take_turns(estate: Estate, weak: str) -> None:
+    addresses = [f"127.3.0.{number}" for number in range(1, 7)]
+    estate.names = {"www.lab.test": addresses}
+    estate.servers = {address: {ENV} if address == weak else set() for address in addresses}
+
+    for _ in range(2):
+        await estate.scan("lab.test")
+        assert sum(tool == "webcheck" for tool, _, _ in estate.checked) == 4
+
+    assert [(each["status"], each["addresses"]) for each in await estate.findings()] == [("open", [weak])]
+
+
+async def test_site_is_resolved_only_when_all_addresses_are_clear(estate: Estate) -> None:
+    estate.names = {"www.lab.test": ["127.3.0.1", "127.3.0.2"]}
+    estate.servers = {"127.3.0.1": {ENV}, "127.3.0.2": {ENV}}
+    await estate.scan("lab.test")
+
+    for fixed, expected in (("127.3.0.1", "open"), ("127.3.0.2", "resolved")):
+        estate.servers[fixed] = set()
+        await estate.scan("lab.test")
+        assert [each["status"] for each in await estate.findings()] == ["open"]
+        await estate.scan("lab.test")
+        assert [each["status"] for each in await estate.findings()] == [expected]
+
+
+async def test_weak_node_that_leaves_its_name_is_not_resolved(estate: Estate) -> None:
+    estate.names = {"www.lab.test": ["127.3.0.1", "127.3.0.2"]}
+    estate.servers = {"127.3.0.1": {ENV, REDIS}, "127.3.0.2": set()}
+    await estate.scan("lab.test")
+    estate.names = {"www.lab.test": ["127.3.0.2"]}
+
+    for _ in range(2):
+        await estate.scan("lab.test")
+        assert {address for _, address, _ in estate.checked} == {"127.3.0.2"}
+
+    assert [each["status"] for each in await estate.findings()] == ["unreachable"] * 2
+
+
+async def test_shared_finding_outlives_the_host_that_it_was_named_after(estate: Estate) -> None:
+    estate.names, estate.servers = {"www.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {ENV}}
+    await estate.scan("lab.test")
+    await estate.scan(RANGE)
+    [before] = await estate.findings()
+
+    assert (await estate.caller.http.delete(f"/v1/hosts/{before['host_id']}")).is_success
+
+    [after] = await estate.findings()
+    assert (after["id"], after["url"]) == (before["id"], "http://127.3.0.1/.env")
+
+
+async def test_name_reclaims_its_finding_from_a_range_that_saw_the_move_first(estate: Estate) -> None:
+    estate.names, estate.servers = {"db.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {REDIS}}
+    await estate.scan("lab.test")
+    [before] = await estate.findings()
+    await estate.post(f"findings/{before['id']}/triage", status="false_positive", reason="Decoy")
+    estate.names, estate.servers = {"db.lab.test": ["127.3.0.2"]}, {"127.3.0.2": {REDIS}}
+
+    await estate.scan(RANGE)
+    await estate.scan("lab.test")
+
+    [after] = await estate.findings()
+    assert (after["id"], after["status"]) == (before["id"], "false_positive")
+    assert (after["hosts"], after["addresses"]) == (["127.3.0.2", "db.lab.test"], ["127.3.0.2"])
+
+
+@pytest.mark.slow
+@settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(st.sampled_from(("lab.test", RANGE, "127.3.0.1", "move", "triage")), min_size=3, max_size=7))
+async def test_weakness_has_one_finding_and_alert_in_any_order(api: ApiHarness, steps: list[str]) -> None:
+    async with api.caller(f"w{uuid4().hex}") as caller:
+        estate, status, address = Estate(api, caller), "open", "127.3.0.1"
+        tracker = {"config": {"repository": "acme/shop"}, "secrets": {"token": "x"}}
+        await estate.post("integrations", kind="github", name="tracker", **tracker)
+        for number, step in enumerate([*steps, "lab.test"]):
+            if step == "move":
+                await estate.scan("lab.test")  # Only a name shows that two addresses have the same server.
+                address = f"127.3.1.{number}"
+            estate.servers = {address: {REDIS, ENV}}
+            estate.names = {
+                "db.lab.test": [address],
+                "www.lab.test": [address],
+                "shop.lab.test": "www.lab.test",
+            }
+            if step == "triage":
+                for each in await estate.findings():
+                    status = "false_positive"
+                    await estate.post(f"findings/{each['id']}/triage", status=status, reason="Decoy")
+            elif step != "move":
+                await estate.scan(step)
+
+        found = sorted(
+            (each["check_id"], each["status"], address in each["addresses"])
+            for each in await estate.findings()
+        )
+        assert found == [(ENV, status, True), (REDIS, status, True)]
+        assert (estate.events["vulnerability.detected"], estate.events["vulnerability.reopened"]) == (2, 0)
+        assert estate.events["vulnerability.resolved"] == 0
+        statement = "SELECT subject FROM deliveries WHERE workspace_id = $1 AND type LIKE '%.detected'"
+        tickets = [row[0] for row in await api.pool.fetch(statement, caller.workspace_id)]
+        assert sorted(tickets) == sorted(f"vulnerability/{each['id']}" for each in await estate.findings())
