@@ -67,27 +67,30 @@ WHERE {_OF_ASSET} AND o.gone_at IS NULL
 # A port also closes when its address leaves the host, which says nothing about the service.
 # A finding that a user reopened after the closure keeps its status. Matching updates exposures.
 _UNREACHABLE: Final = f"""
-SELECT DISTINCT ON (closed.id) a.workspace_id, a.id AS asset_id, closed.id, closed.at,
+SELECT DISTINCT ON (l.id) a.workspace_id, a.id AS asset_id, l.id, closed.at,
   CASE WHEN closed.at = a.gone_at THEN 'The name no longer resolves.'
        ELSE 'Port ' || v.port || ' is closed.' END AS reason
 FROM {_ASSETS}, LATERAL (
-  SELECT l.*, a.gone_at AS at, NULL::int AS port, NULL AS protocol
-  FROM {_LOCATIONS} l WHERE a.gone_at IS NOT NULL
-  UNION ALL
-  SELECT l.*, s.closed_at, s.port, s.protocol FROM {_LOCATIONS} l JOIN asset_services s
-    ON s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.id = coalesce(l.service_id, s.id)
-  UNION ALL
-  SELECT l.*, p.closed_at, p.port, p.protocol FROM ports p, LATERAL (
-    SELECT own.* FROM {_LOCATIONS} own WHERE own.address = p.address
-    UNION ALL SELECT shared.* FROM {at_service_sql("a", "p.address")} shared) l
-  WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL
-    AND p.address = ANY (a.addresses)
-  OFFSET 0) closed, {finding_sql("closed")} v
-WHERE closed.status = 'open' AND closed.last_seen < closed.at AND v.verdict IS NULL
-  AND (closed.port IS NULL OR (closed.port, closed.protocol) = (v.port, v.protocol))
+    SELECT own.* FROM {_LOCATIONS} own
+    UNION ALL
+    SELECT shared.* FROM (
+      SELECT DISTINCT address FROM ports p
+      WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL) p,
+      {at_service_sql("a", "p.address")} shared
+    OFFSET 0) l,
+  {finding_sql("l")} v,
+  LATERAL (SELECT GREATEST(CASE WHEN l.asset_id = a.id THEN a.gone_at END, (
+    SELECT closed_at FROM asset_services
+    WHERE (workspace_id, asset_id, port, protocol) = (a.workspace_id, a.id, v.port, v.protocol)
+      AND l.asset_id = a.id), (
+    SELECT closed_at FROM ports
+    WHERE (workspace_id, asset_id, address, port, protocol)
+      = (a.workspace_id, a.id, l.address, v.port, v.protocol) AND l.address = ANY (a.addresses))) AS at
+    OFFSET 0) closed
+WHERE l.status = 'open' AND l.last_seen < closed.at AND v.verdict IS NULL
   AND v.status NOT IN ('resolved', 'closed')
   AND (v.{IS_OPEN} AND (v.triage ->> 'at')::timestamptz >= closed.at) IS NOT TRUE
-ORDER BY closed.id, closed.at DESC
+ORDER BY l.id, closed.at DESC
 """
 
 _REMOVE_TECHNOLOGIES: Final = f"""
