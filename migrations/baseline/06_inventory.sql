@@ -172,6 +172,8 @@ CREATE TABLE ports (
   last_seen timestamptz NOT NULL,
   missed integer NOT NULL DEFAULT 0,
   closed_at timestamptz,
+  service text,
+  is_tls boolean,
   checked_at jsonb,
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, asset_id, address, port, protocol),

@@ -162,7 +162,11 @@ class _Demo:
         difference = compare(self.manifest, self.found)
         exposures = [each for each in await self._list("/v1/findings") if each["verdict"]]
         items = await self._list("/v1/work-items")
-        exposed = {"{check_id} on {host}:{port}".format_map(each) for each in exposures}
+        exposed = {
+            f"{each['check_id']} on {host}:{each['port']}"
+            for each in exposures
+            for host in get_field(each, "hosts", list[str])
+        }
         return DemoResult(
             run_id=run_id,
             status=str(state["status"]),
@@ -221,7 +225,8 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     note(f"  {'':<12} {'found':>6} {'expected':>9}")
     for name in ("hosts", "services", "web", "urls", "findings", "screenshots"):
         note(f"  {name:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
-    note(f"  {'exposures':<12} {len(result.exposures):>6} {len(EXPECTED_EXPOSURES):>9}")
+    exposed = sum(get_field(each, "host_count", int) for each in result.exposures)
+    note(f"  {'exposures':<12} {exposed:>6} {len(EXPECTED_EXPOSURES):>9}")
     note(f"Job registry: {', '.join(f'{n} jobs {status}' for status, n in result.jobs.items())}")
     note(f"Event bridge: {sum(result.events.values())} events of {len(result.events)} types, including")
     note(f"  {', '.join(f'{result.events.get(name, 0)} {name}' for name in SHOWN_EVENTS)}")
@@ -229,10 +234,9 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     for exposure in result.exposures:
         sources = ", ".join(str(each["publisher"]) for each in get_field(exposure, "sources", list[Json]))
         exploited = ", exploited" if exposure["is_exploited"] else ""
-        note(
-            "  {host}:{port} runs {product} {version}: {check_id}, {verdict}, {severity}".format_map(exposure)
-            + exploited
-        )
+        hosts = ", ".join(f"{host}:{exposure['port']}" for host in get_field(exposure, "hosts", list[str]))
+        what = "{product} {version}: {check_id}, {verdict}, {severity}".format_map(exposure)
+        note(f"  {hosts} runs {what}{exploited}")
         note(f"    fixed in {exposure['fixed_in']}; sources: {sources}")
     for each in result.missing:
         note(f"  Expected, but not found: {each}")

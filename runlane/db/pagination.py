@@ -61,6 +61,7 @@ async def fetch_page(
     row_type: type[RowT],
     *,
     fixed_keys: Collection[SortKey] = (),
+    joined_key: SortKey | None = None,
 ) -> Page[RowT]:
     """Fetch one page of a query's rows, using keyset pagination.
 
@@ -69,6 +70,8 @@ async def fetch_page(
 
     `fixed_keys` are the sort keys that `statement` restricts to a single value. They are not compared with
     the cursor, because PostgreSQL would then read the index from that value's first row.
+
+    `joined_key` is a last sort key from a joined table. The others get a bound that their index can use.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.
@@ -88,6 +91,9 @@ async def fetch_page(
         varying = [n for n, column in enumerate(columns) if not any(column is key for key in fixed_keys)]
         key, position = tuple_(*(columns[n] for n in varying)), tuple_(*(values[n] for n in varying))
         statement = statement.where(key < position if descending else key > position)
+        if columns[-1] is joined_key:
+            key, position = tuple_(*columns[:-1]), tuple_(*values[:-1])
+            statement = statement.where(key <= position if descending else key >= position)
     statement = statement.order_by(*(c.desc() if descending else c.asc() for c in columns))
     labeled = [column.label(f"_key{number}") for number, column in enumerate(columns)]
     rows = await query.fetch_records(conn, statement.add_columns(*labeled).limit(request.limit + 1))

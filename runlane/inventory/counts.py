@@ -53,7 +53,9 @@ WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 
 _WORST: Final = f"""
 SELECT id, value FROM (
   SELECT a.id, a.value, v.severity_rank, {IS_COUNTED} AS is_counted FROM vulnerabilities v
-  JOIN assets a ON a.workspace_id = $1 AND a.id = v.asset_id
+  CROSS JOIN LATERAL (
+    SELECT DISTINCT asset_id FROM finding_locations WHERE finding_id = v.id AND status = 'open') l
+  JOIN assets a ON a.workspace_id = $1 AND a.id = l.asset_id
   WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
     SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL)
   ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst

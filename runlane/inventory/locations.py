@@ -178,6 +178,7 @@ async def apply_evidence(conn: Connection, evidence: Sequence[Evidence]) -> list
             state.add(each, starts[each.run_id])
             runs[state.finding_id] = (each.run_id, each.at)
     await conn.execute(_SAVE, to_json(list(states.values())), ids)
+    await choose_hosts(conn, list(runs))
     return await settle(conn, runs)
 
 
@@ -240,7 +241,8 @@ UPDATE vulnerabilities v SET (asset_id, service_id, url) = (
   ORDER BY l.status <> 'open', (SELECT pg_input_is_valid(value, 'inet') FROM assets WHERE id = l.asset_id),
     l.id LIMIT 1)
 WHERE v.id = ANY ($1::uuid[]) AND (
-  SELECT count(*) > 0 AND bool_and(l.asset_id <> v.asset_id OR l.ended_at < v.last_seen IS TRUE)
+  SELECT bool_and(l.asset_id <> v.asset_id)
+    OR bool_or(l.status = 'open') AND bool_and(l.asset_id <> v.asset_id OR l.status <> 'open')
   FROM finding_locations l WHERE l.finding_id = v.id)
 """
 

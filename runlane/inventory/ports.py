@@ -49,17 +49,22 @@ from runlane.scanning.tools.records import PortRecord
 MAX_COPIED_RECORDS: Final = 250_000
 """The most records that one port scan may give to the other assets on its address, in total."""
 
+_NAMES_PROTOCOL: Final = "excluded.last_seen >= p.last_seen AND excluded.service IS NOT NULL"
+
 # A port that moves with its name to another address, as on a CDN, is no news.
 _UPSERT_PORTS: Final = f"""
 WITH merged AS (
-  INSERT INTO ports AS p (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
-  SELECT r.workspace_id, r.asset_id, r.run_id, r.address::inet, r.port, r.protocol, r.first_seen, r.last_seen
+  INSERT INTO ports AS p (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen,
+                          service, is_tls)
+  SELECT r.workspace_id, r.asset_id, r.run_id, r.address::inet, r.port, r.protocol, r.first_seen, r.last_seen,
+         r.service, r.is_tls
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::int[], $6::text[],
-              $7::timestamptz[], $8::timestamptz[])
-    AS r (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
+              $7::timestamptz[], $8::timestamptz[], $9::text[], $10::boolean[])
+    AS r (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen, service, is_tls)
   ORDER BY r.workspace_id, r.asset_id, r.address::inet, r.port, r.protocol
   ON CONFLICT (workspace_id, asset_id, address, port, protocol) DO UPDATE SET
     run_id = CASE WHEN excluded.first_seen < p.first_seen THEN excluded.run_id ELSE p.run_id END,
+    {assign_sql("p", ("service", "is_tls"), _NAMES_PROTOCOL)},
     {presence_sql("p", "closed_at")}
   RETURNING p.workspace_id, p.asset_id, p.address, p.port, p.protocol, p.last_seen AS at,
             old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND p.closed_at IS NULL AS is_back
@@ -231,7 +236,8 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
                 tracker.count_outside(job)
         if seen:
             await _upsert_ports(conn, seen, tracker)
-            await _upsert_services(conn, seen, hosts, tracker)
+            if seen := await _prefer_sites(conn, seen):
+                await _upsert_services(conn, seen, hosts, tracker)
             await tracker.flush()
     await _record_observations(conn, jobs, hosts)
     await _close(conn, jobs, hosts, tracker)
@@ -300,6 +306,27 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
                 tracker.events.append(events.port_opened(change, job.run_id if row["is_new"] else None))
 
     tracker.defer(build_events)
+
+
+_WEB_PORTS: Final = """
+SELECT p.asset_id, p.port FROM unnest($1::uuid[]) wanted,
+  LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a,
+  LATERAL (SELECT * FROM ports WHERE workspace_id = a.workspace_id AND asset_id = a.id OFFSET 0) p
+WHERE p.address = ANY (a.addresses) AND p.service = 'http' AND p.missed = 0 AND p.closed_at IS NULL
+"""
+
+
+async def _prefer_sites(conn: Connection, seen: Sequence[_Seen]) -> list[_Seen]:
+    """Where a host's addresses speak different protocols on one port, let HTTP describe its service."""
+    ids = {host.asset_id for host, _, _ in seen if len(host.addresses) > 1}
+    web = set(map(tuple, await conn.fetch(_WEB_PORTS, ids))) if ids else set()
+    return [
+        (host, job, port)
+        for host, job, port in seen
+        if not (
+            port.protocol == "tcp" and port.service in NON_WEB_SERVICES and (host.asset_id, port.port) in web
+        )
+    ]
 
 
 async def _upsert_services(
@@ -387,7 +414,7 @@ def _port_row(asset_id: UUID, observed: Observation[PortRecord]) -> tuple[object
     record, job = observed.record, observed.newest
     ids = (job.workspace_id, asset_id, observed.oldest.run_id)
     seen = (observed.oldest.observed_at, job.observed_at)
-    return (*ids, record.address, record.port, record.protocol, *seen)
+    return (*ids, record.address, record.port, record.protocol, *seen, record.service, record.tls)
 
 
 def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple[object, ...]:

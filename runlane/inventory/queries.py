@@ -285,19 +285,21 @@ async def list_assets(
 ) -> Page[AssetRow]:
     """List hosts. The order `risk` is that of each host's riskiest open finding, and omits those without."""
     statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
-    v = vulnerabilities.c
-    findings = select_findings(
-        workspace_id, InventoryFilter(status=OPEN_STATUSES), v.risk, v.id, assets.c.id.label("host_id")
+    v, place = vulnerabilities.c, finding_locations.c
+    findings = (
+        select(v.risk, v.id, place.id.label("location_id"), place.asset_id)
+        .join_from(vulnerabilities, finding_locations, place.finding_id == v.id)
+        .where(v.workspace_id == workspace_id, place.workspace_id == workspace_id)
+        .where(v.risk >= OPEN_RISK, place.status == query.inline("open"))
     )
-    worst, other = findings.subquery(), findings.subquery()
+    worst, other, rank = findings.subquery(), findings.subquery(), ("risk", "id", "location_id")
     if (page.sort or "").endswith("risk"):
         riskier = select(other.c.id).where(
-            other.c.host_id == worst.c.host_id,
-            tuple_(*other.c["risk", "id"]) > tuple_(*worst.c["risk", "id"]),
+            other.c.asset_id == worst.c.asset_id, tuple_(*other.c[rank]) > tuple_(*worst.c[rank])
         )
-        statement = statement.join(worst, worst.c.host_id == assets.c.id).where(~riskier.offset(0).exists())
-    orders = {**ASSET_ORDERS, "risk": (worst.c.risk, worst.c.id)}
-    return await fetch_page(conn, statement, orders, page, AssetRow)
+        statement = statement.join(worst, worst.c.asset_id == assets.c.id).where(~riskier.offset(0).exists())
+    orders = {**ASSET_ORDERS, "risk": tuple(worst.c[rank])}
+    return await fetch_page(conn, statement, orders, page, AssetRow, joined_key=worst.c.location_id)
 
 
 def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:

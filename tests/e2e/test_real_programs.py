@@ -91,7 +91,7 @@ def list_jobs(results: Any, tool: str) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    ("tool", "jobs", "records"), [("nmapprobe", 2, 4), ("nmapcheck", 6, 2), ("httpx", 3, 3)]
+    ("tool", "jobs", "records"), [("nmapprobe", 2, 4), ("nmapcheck", 5, 2), ("httpx", 3, 3)]
 )
 def test_program_is_verified_and_its_results_are_merged(
     results: Any, tool: str, jobs: int, records: int

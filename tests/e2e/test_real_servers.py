@@ -104,6 +104,18 @@ FIXED_FINDINGS = {
 }
 OLD_FINDINGS = UNCHANGED_FINDINGS | UNREACHABLE_FINDINGS | FIXED_FINDINGS
 NEW_FINDINGS = {f"stale-cname legacy.{ZONE}"}
+SHARED_FINDINGS = [
+    [f"alias.{ZONE}", f"multi.{ZONE}"],
+    [f"busy.{ZONE}", f"flaky.{ZONE}"],
+    [f"legacy.{ZONE}", f"moved.{ZONE}", f"retired.{ZONE}", f"retired.{OPEN_ZONE}"],
+]
+LOCATIONS = """
+SELECT check_id || ' ' || coalesce(l.url, concat_ws(':', a.value, port)),
+  CASE WHEN v.status = 'open' THEN l.status ELSE v.status END
+FROM vulnerabilities v JOIN finding_locations l ON l.finding_id = v.id JOIN assets a ON a.id = l.asset_id
+WHERE verdict IS NULL
+"""
+"""The status of each finding on each of its hosts."""
 
 
 def host_addresses(*, changed: bool) -> dict[str, list[str]]:
@@ -244,17 +256,14 @@ async def scan(installation: Installation, folder: Path, *, changed: bool) -> Sn
         *(ZONE, OPEN_ZONE, f"typo.{OPEN_ZONE}", "--ports", PORTS, "--report", str(report)),
         *("--allow", f"{NETWORK}.0/24", "--allow", "::1/128", "--resolver", f"{ADDRESS['ns1']}:{DNS}"),
     )
-    items = installation.api.items
+    items, locations = installation.api.items, await installation.pool.fetch(LOCATIONS)
     return await asyncio.to_thread(
         lambda: Snapshot(
             report=json.loads(report.read_text()),
             assets={str(row["value"]) for row in items("/v1/hosts")},
             services={f"{row['host']}:{row['port']}": row for row in items("/v1/services")},
             urls={str(row["url"]) for row in items("/v1/urls")},
-            findings={
-                f"{row['check_id']} {row['location']}": str(row["status"])
-                for row in items("/v1/findings", {"status": "any"})
-            },
+            findings={row[0]: row[1] for row in locations},
             nmap=scan_with_nmap(changed=changed),
             access_log=(folder / "access.log").read_text(),
         )
@@ -291,8 +300,14 @@ def test_baseline_has_no_false_or_missing_finding(scans: Scans) -> None:
     expected = OLD_FINDINGS
 
     assert scans.baseline.findings == dict.fromkeys(expected, "open")
-    reported = [f"{row['check_id']} {row['location']}" for row in scans.baseline.report["findings"]]
+    rows = scans.baseline.report["findings"]
+    reported = [
+        f"{row['check_id']} {row['location'].replace(row['host'], host)}"
+        for row in rows
+        for host in row["hosts"]
+    ]
     assert sorted(reported) == sorted(expected)
+    assert sorted(row["hosts"] for row in rows if row["host_count"] > 1) == SHARED_FINDINGS
 
 
 def test_one_absence_resolves_nothing(scans: Scans) -> None:

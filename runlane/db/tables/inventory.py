@@ -119,9 +119,9 @@ ports = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("closed_at", Timestamp),
-    nullable(
-        "checked_at", JSONB
-    ),  # For a site whose addresses take turns: Unix times of its checks, by tool.
+    nullable("service", sa.Text),
+    nullable("is_tls", sa.Boolean),
+    nullable("checked_at", JSONB),
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "address", "port", "protocol"),
     index("ports_by_address", "workspace_id, address"),

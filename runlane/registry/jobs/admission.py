@@ -354,13 +354,15 @@ async def _select_subjects(
     elif tool.category is Category.HTTP_PROBE:
         # Only this run's identification counts, because a web server may have taken over the port.
         subjects = [each for each in subjects if each.get("confirmed_service") not in NON_WEB_SERVICES]
+    elif subjects and tool.category is Category.VULNERABILITIES:
+        subjects = await check_jobs.split_checks(conn, step, tool, subjects)
     if tool.names_only:
         subjects = [each for each in subjects if parse_address(each["spec"]["host"]) is None]
     if tool.fans_out is FanOut.SERVICES and not step["config"].get("intrusive"):
         subjects = [each for each in subjects if may_send_to(each["spec"]["port"], each["spec"]["service"])]
     subjects = [each for each in subjects if tool.accepts(each["spec"], step["config"])]
     if subjects and tool.category is Category.VULNERABILITIES:
-        return await check_jobs.plan_check_jobs(conn, step, tool, subjects)
+        return await check_jobs.share_checks(conn, step, tool, subjects)
     return subjects
 
 

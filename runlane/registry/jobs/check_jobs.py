@@ -8,14 +8,14 @@ whose `spec.shared_with` lists the other hosts. Where the name matters, these ho
 Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
 """
 
-from typing import Final
+from typing import Any, Final
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.registry.jobs import port_jobs
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import FanOut, Tool
-from runlane.scanning.tools.products import may_receive_name
+from runlane.scanning.tools.products import NON_WEB_SERVICES, may_receive_name
 
 MAX_SITE_ADDRESSES: Final = 4
 """Addresses on which one run checks a site. Later runs check the others in turn."""
@@ -24,7 +24,7 @@ MAX_SITE_ADDRESSES: Final = 4
 # A retest begins with the addresses that have its finding.
 _ADDRESSES: Final = """
 SELECT s.id, ARRAY(
-  SELECT host(p.address) FROM ports p
+  SELECT jsonb_build_object('address', host(p.address), 'service', p.service, 'tls', p.is_tls) FROM ports p
   WHERE (p.workspace_id, p.asset_id, p.port, p.protocol) = (s.workspace_id, s.asset_id, s.port, s.protocol)
     AND p.closed_at IS NULL AND p.missed = 0
     AND CASE WHEN a.addresses <> '{}' THEN p.address = ANY (a.addresses) ELSE p.last_seen >= h.created_at END
@@ -38,22 +38,24 @@ WHERE h.workspace_id = $workspace_id AND h.id = $run_id
 """
 
 
-async def plan_check_jobs(
-    conn: Connection, step: Record, tool: Tool, subjects: list[Subject]
-) -> list[Subject]:
-    """Return the jobs of a check tool for a chunk of hosts or services."""
+async def split_checks(conn: Connection, step: Record, tool: Tool, subjects: list[Subject]) -> list[Subject]:
+    """Return one copy of each host or service per address on which a check tool runs."""
     if tool.ignores_names:
-        hosts = port_jobs.follow_aliases(subjects)
-        return await port_jobs.share_jobs(conn, step, port_jobs.split_by_address(hosts))
+        return port_jobs.split_by_address(port_jobs.follow_aliases(subjects))
     if tool.fans_out not in (FanOut.SERVICES, FanOut.WEB_SERVICES):
         return subjects
     context = {name: step[name] for name in ("workspace_id", "run_id", "tool_id")}
     ids = [each["service_id"] for each in subjects]
     rows = await query.fetch_records(conn, _ADDRESSES, service_ids=ids, **context)
-    addresses = {row["id"]: row["addresses"] for row in rows}
-    sites = [_choose_addresses(tool, each, addresses[each["service_id"]]) for each in subjects]
-    jobs = port_jobs.split_by_address(sites)
-    if tool.fans_out is FanOut.WEB_SERVICES:
+    ports = {row["id"]: row["addresses"] for row in rows}
+    return [job for each in subjects for job in _split_service(tool, each, ports[each["service_id"]])]
+
+
+async def share_checks(conn: Connection, step: Record, tool: Tool, jobs: list[Subject]) -> list[Subject]:
+    """Combine the results of `split_checks` where no name matters."""
+    if tool.ignores_names:
+        return await port_jobs.share_jobs(conn, step, jobs)
+    if tool.fans_out is not FanOut.SERVICES:
         return jobs
     first = await port_jobs.share_jobs(conn, step, jobs)
     keys = {(each["subject_id"], each["spec"]["address"]) for each in first}
@@ -70,8 +72,17 @@ def _is_site(tool: Tool, subject: Subject) -> bool:
     return tool.fans_out is FanOut.WEB_SERVICES or may_receive_name(spec["service"], is_tls=spec["tls"])
 
 
-def _choose_addresses(tool: Tool, subject: Subject, addresses: list[str]) -> Subject:
-    if len(addresses) <= MAX_SITE_ADDRESSES or not _is_site(tool, subject):
-        return subject | {"addresses": addresses}
-    spec = subject["spec"] | {"deferred": addresses[MAX_SITE_ADDRESSES:]}
-    return subject | {"addresses": addresses[:MAX_SITE_ADDRESSES], "spec": spec}
+def _split_service(tool: Tool, subject: Subject, ports: list[dict[str, Any]]) -> list[Subject]:
+    spec = subject["spec"]
+    # One name can lead to different protocols on the same port.
+    others = {each["address"]: each for each in ports if each["service"] not in (None, spec["service"])}
+    if tool.fans_out is FanOut.WEB_SERVICES:
+        ports = [each for each in ports if each["service"] not in NON_WEB_SERVICES]
+    addresses = [each["address"] for each in ports]
+    if addresses[MAX_SITE_ADDRESSES:] and _is_site(tool, subject):
+        spec = spec | {"deferred": addresses[MAX_SITE_ADDRESSES:]}
+        addresses = addresses[:MAX_SITE_ADDRESSES]
+    jobs = port_jobs.split_by_address([subject | {"addresses": addresses, "spec": spec}])
+    if tool.fans_out is FanOut.WEB_SERVICES or not ports[1:]:
+        return jobs
+    return [job | {"spec": job["spec"] | others.get(job["spec"]["address"], {})} for job in jobs]

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.bridge.events import BusEvent
 from runlane.db.connection import Record
+from runlane.inventory.counts import list_worst_hosts
 from runlane.registry.jobs import admission
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller
@@ -42,6 +43,10 @@ class Estate:
     """Each name's addresses, or its canonical name."""
     servers: dict[str, set[str]] = field(default_factory=dict)
     """Each address's weaknesses."""
+    protocols: dict[tuple[str, int], str] = field(default_factory=dict)
+    """The addresses and ports that differ from `PORTS`."""
+    fixed: set[str] = field(default_factory=set)
+    """The hosts that lack their servers' weaknesses."""
     events: Counter[str] = field(default_factory=Counter)
     checked: list[tuple[str, str, int]] = field(default_factory=list)
     """The tool, address and port of the latest run's checks."""
@@ -110,7 +115,13 @@ class Estate:
         if tool == "portprobe":
             addresses = [address] if address else self.resolve(host)
             return [
-                {"address": each, "port": number, "protocol": "tcp", "service": service, "tls": False}
+                {
+                    "address": each,
+                    "port": number,
+                    "protocol": "tcp",
+                    "service": self.protocols.get((each, number), service),
+                    "tls": False,
+                }
                 for each in addresses
                 if each in self.servers
                 for number, service in PORTS.values()
@@ -126,7 +137,8 @@ class Estate:
         found = {"check": check, "name": check, "severity": "high", "evidence": "Seen", **place}
         coverage = {"host": host, "port": port, "checks": [check]}
         proof = {"witness": {"/": "HTTP 200 'Shop'"}} if port == 80 else {"verified": [check]}
-        return [found] if check in self.servers.get(address, ()) else [], coverage | proof
+        is_weak = check in self.servers.get(address, ()) and host not in self.fixed
+        return [found] if is_weak else [], coverage | proof
 
 
 @pytest.fixture
@@ -195,6 +207,54 @@ async def test_shared_finding_outlives_the_host_that_it_was_named_after(estate: 
 
     [after] = await estate.findings()
     assert (after["id"], after["url"]) == (before["id"], "http://127.3.0.1/.env")
+
+
+async def test_each_address_is_checked_in_its_own_protocol(estate: Estate) -> None:
+    estate.names = {"mix.lab.test": ["127.3.0.1", "127.3.0.2"]}
+    estate.servers = {"127.3.0.1": {ENV}, "127.3.0.2": set()}
+    estate.protocols = {("127.3.0.2", 80): "ssh"}
+
+    run_id = await estate.scan("lab.test")
+
+    statement = (
+        "SELECT tool_id, spec FROM jobs WHERE run_id = $1 AND tool_id ~ 'check' AND spec -> 'port' = '80'"
+    )
+    jobs = await estate.api.pool.fetch(statement, run_id)
+    assert sorted((tool, spec["address"], spec["service"]) for tool, spec in jobs) == [
+        ("netcheck", "127.3.0.1", "http"),
+        ("netcheck", "127.3.0.2", "ssh"),
+        ("webcheck", "127.3.0.1", "http"),
+    ]
+
+
+async def test_every_host_of_a_finding_ranks_by_its_risk(estate: Estate) -> None:
+    estate.names = {f"db{number}.lab.test": ["127.3.0.1"] for number in range(3)}
+    estate.servers = {"127.3.0.1": {REDIS}}
+    await estate.scan("lab.test")
+
+    ranked, params = [], {"sort": "-risk", "limit": "2"}
+    while params.get("after", True):
+        page = (await estate.caller.http.get("/v1/hosts", params=params)).json()
+        ranked += [each["value"] for each in page["items"]]
+        params["after"] = page["next"]
+    async with estate.api.pool.acquire() as conn:
+        worst = await list_worst_hosts(conn, estate.caller.workspace_id, 5)
+
+    assert sorted(ranked) == [each.value for each in worst] == list(estate.names)
+
+
+async def test_finding_is_renamed_when_its_host_is_fixed(estate: Estate) -> None:
+    estate.names = {name: ["127.3.0.1"] for name in ("a.lab.test", "b.lab.test")}
+    estate.servers = {"127.3.0.1": {ENV}}
+    await estate.scan("lab.test")
+    [before] = await estate.findings()
+    estate.fixed = {before["host"]}
+
+    for _ in range(2):
+        await estate.scan("lab.test")
+
+    [after], [other] = await estate.findings(), estate.names.keys() - estate.fixed
+    assert (after["status"], after["host"], after["url"]) == ("open", other, f"http://{other}/.env")
 
 
 async def test_name_reclaims_its_finding_from_a_range_that_saw_the_move_first(estate: Estate) -> None:
