@@ -85,6 +85,6 @@ async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
 
 
 async def lock_findings(conn: Connection, workspace_ids: Iterable[UUID]) -> None:
-    """Lock the locations of these workspaces' findings, which several targets can share. Reentrant."""
+    """Lock what the targets of these workspaces share: finding locations and related domains. Reentrant."""
     for workspace_id in sorted(set(workspace_ids)):
         await lock(conn, f"findings/{workspace_id}")

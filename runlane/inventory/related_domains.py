@@ -18,7 +18,7 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.hosts import MalformedHost, normalize_name
-from runlane.db import query
+from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
@@ -81,6 +81,7 @@ def _is_covered_sql(network: str) -> str:
 
 
 # Merges of other targets see the same domains. They skip a locked row, because waiting could deadlock.
+# New domains are inserted only if $11 is true.
 _SUGGEST: Final = f"""
 WITH leads AS (
   SELECT l.*, t.network_id, coalesce(a.value, t.value) AS host
@@ -113,11 +114,12 @@ WITH leads AS (
 ), added AS (
   INSERT INTO related_domains (workspace_id, network_id, value, kind, host, name, doubt, domain_count,
                                first_seen, last_seen)
-  SELECT workspace_id, network_id, value, kind, host, name, doubt, domain_count, at, at FROM fresh WHERE fits
+  SELECT workspace_id, network_id, value, kind, host, name, doubt, domain_count, at, at
+  FROM fresh WHERE fits AND $11
   ORDER BY workspace_id, value
   ON CONFLICT (workspace_id, value) DO NOTHING
 )
-SELECT DISTINCT job_id FROM fresh WHERE NOT fits
+SELECT DISTINCT workspace_id, job_id, fits FROM fresh
 """
 
 _IS_TARGET: Final = (
@@ -150,8 +152,13 @@ async def suggest_domains(conn: Connection, tracker: MergeTracker) -> None:
         for job, mentions in tracker.mentions.values()
         for lead in mentions.leads
     ]
-    for row in await conn.fetch(_SUGGEST, *columns(rows)) if rows else ():
-        tracker.with_omitted_domains.add(row["job_id"])
+    fresh = await conn.fetch(_SUGGEST, *columns(rows), False) if rows else []
+    # A transaction merges several times, so two could deadlock even if each insert is sorted. A lock other
+    # than the findings' would not help, because a merge takes that one before or after this.
+    if growing := [row["workspace_id"] for row in fresh if row["fits"]]:
+        await locks.lock_findings(conn, growing)
+        fresh = await conn.fetch(_SUGGEST, *columns(rows), True)
+    tracker.with_omitted_domains.update(row["job_id"] for row in fresh if not row["fits"])
 
 
 async def list_related_domains(

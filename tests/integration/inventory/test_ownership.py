@@ -1,16 +1,21 @@
 """The origins, tags and notes of hosts, and related domains."""
 
+import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
 
+from runlane.db.connection import Connection
+from runlane.inventory.merge import merge
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
-from tests.support.registry.merge_harness import MergeHarness, at
+from tests.support.registry.merge_harness import MergeHarness, at, discard_events
 from tests.support.registry.policy_claims import claim_all_hosts
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -154,6 +159,34 @@ async def test_hostile_host_fills_only_its_own_share_and_says_so(site: Site) -> 
     await site.probe(f"junk0-{number}.com" for number in range(1_000))
     assert (await site.doubts()).keys().isdisjoint(row["value"] for row in junk)
     assert len(await site.doubts()) == 101
+
+
+async def test_merges_that_suggest_domains_in_opposite_orders_do_not_deadlock(site: Site) -> None:
+    pool = site.merges.pool
+    other = replace(site.merges, target_id=await site.merges.add_target("domain", "other.test"))
+    other.asset_id = await other.add_asset("app.other.test")
+    harnesses = {"app.lab.test": site.merges, "app.other.test": other}
+    is_waiting = """SELECT count(*) FROM pg_stat_activity
+        WHERE datname = current_database() AND cardinality(pg_blocking_pids(pid)) > 0"""
+
+    async def suggest(conn: Connection, host: str, domain: str) -> None:
+        record = {"url": f"https://{host}/", "status": 200, "tls": {"san": [host, domain]}}
+        await merge(
+            conn, Category.HTTP_PROBE, [harnesses[host].job(Category.HTTP_PROBE, record)], discard_events
+        )
+
+    async def suggest_in_reverse() -> None:
+        async with pool.acquire() as conn, conn.transaction():
+            for domain in ("b.test", "a.test"):
+                await suggest(conn, "app.other.test", domain)
+
+    async with asyncio.TaskGroup() as group, pool.acquire() as conn, conn.transaction():
+        await suggest(conn, "app.lab.test", "a.test")
+        group.create_task(suggest_in_reverse())
+        await until(lambda: pool.fetchval(is_waiting))
+        await suggest(conn, "app.lab.test", "b.test")
+
+    assert await site.doubts() == {"a.test": None, "b.test": None}
 
 
 async def test_decisions_last_and_only_acceptance_makes_a_target(site: Site) -> None:
