@@ -15,6 +15,7 @@ from benchmarks.scan.hosts import CACHE
 from runlane.inventory.sources import model
 from tests.support.bus.receivers import Received, Reply, receiver, reply
 from tests.support.ports import free_port
+from tests.support.registry.policy_claims import claim_all_hosts
 from tests.support.servers.daemons import require_program, run_daemon
 from tests.support.sources import SourceHarness
 
@@ -208,7 +209,8 @@ async def test_released_aws_address_is_marked_and_no_longer_scanned(
     source = await sources.sync(source)
 
     assert await sources.list_hosts(mark="released") == [addresses[1]]
-    assert await sources.list_values("/v1/hosts", "enabled", host=addresses[1]) == [False]
+    claimed = await claim_all_hosts(sources.api.pool, sources.caller.workspace_id)
+    assert {job.spec["host"] for job in claimed.jobs} & set(addresses) == {addresses[0], addresses[2]}
     assert await sources.list_hosts(mark="dangling") == ["old.a.test"]
     with httpx2.Client(trust_env=False) as control:
         control.post(f"{moto}/moto-api/reset-auth", content=b"0").raise_for_status()
