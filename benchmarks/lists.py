@@ -65,6 +65,10 @@ LISTS: Final = {
     "/inventory?sort=-risk": "-risk",
     "/inventory?host=10.0.0.0/8": "-created_at",
     "/inventory?search=2001:db8::1": "-created_at",
+    "/inventory?mark=unlisted": "-created_at",
+    "/inventory?mark=dangling": "-created_at",
+    "/inventory?mark=dangling&sort=value": "value",
+    **{f"/sources/{{host_source_id}}{marked}": "name" for marked in ("", "?mark=outside", "?mark=dangling")},
     "/inventory/services": "-created_at",
     "/inventory/services?host=10.0.0.0/8": "-created_at",
     "/inventory/services?port=443": "-created_at",
@@ -81,7 +85,7 @@ LISTS: Final = {
     "/integrations/{integration_id}": "-created_at",
     "/audit": "-recorded_at",
 }  # fmt: skip
-"""Each list and its order. Filters match at least a tenth of the rows, or the 160 unfinished runs or jobs."""
+"""Each list and its order. Filters match at least a tenth of the rows, or only 160 of them."""
 
 PAGES: Final = (
     "/targets/{target_id}",
@@ -89,6 +93,7 @@ PAGES: Final = (
     "/inventory/addresses/10.0.0.7",
     "/inventory/addresses/2001:db8::1",
     "/inventory?host=10.0.0.64/26",
+    "/inventory?mark=released",
 )
 """Pages that are not one long list. The target has all hosts, and a quarter share the IPv6 address."""
 
@@ -117,6 +122,16 @@ ALTER TABLE assets ENABLE ALWAYS TRIGGER insert_addresses;
 INSERT INTO assets (id, workspace_id, target_id, value, addresses, first_seen, last_seen)
 SELECT id, workspace, id, host, ARRAY['10.0.0.0'::inet + n, '2001:db8::'::inet + n % 4], at, at FROM rows;
 INSERT INTO targets (workspace_id, kind, value) SELECT id, 'domain', 'bench.test' FROM workspaces;
+INSERT INTO sources (id, workspace_id, name, kind, zones, regions, create_targets, interval_hours, synced_at)
+SELECT id, workspace, 'bench', 'zone_file', '{{}}', '{{}}', false, 6, at FROM rows WHERE n = 1;
+INSERT INTO source_records (workspace_id, source_id, name, type, value, path, is_dangling, is_outside,
+                            dangling_reason)
+SELECT workspace, first, host, 'CNAME', 'a.test', runlane_path(NULL, host), is_open, n % 4 = 0,
+       CASE WHEN is_open THEN 'Missing' END
+FROM rows;
+INSERT INTO host_marks (workspace_id, asset_id, mark)
+SELECT workspace, id, CASE WHEN is_open THEN 'dangling' ELSE 'unlisted' END
+FROM rows WHERE is_open OR n % 4 = 0;
 INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen, tls)
 SELECT id, workspace, id, CASE WHEN n % 4 = 0 THEN 443 ELSE 80 END, 'tcp', at, at,
        jsonb_build_object('not_after', at)
@@ -258,11 +273,12 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
             target_id = str(await admin.fetchval("SELECT id FROM targets WHERE value = 'bench.test'"))
         finally:
             await admin.close()
-        yield _Console(client, {"run_id": first_id, "integration_id": first_id, "target_id": target_id})
+        ids = dict.fromkeys(("run_id", "integration_id", "host_source_id"), first_id)
+        yield _Console(client, ids | {"target_id": target_id})
 
 
 async def _insert_rows(admin: Connection, rows: int) -> str:
-    """Fill every table, and return the id of the run that has all jobs, which the integration shares."""
+    """Fill every table. Return the id of the run with all jobs, which the integration and source share."""
     await admin.execute(SET_UNLOGGED)
     await admin.execute("SET session_replication_role = replica")  # Skips the foreign key checks.
     await admin.execute(_ROWS.format(rows=rows))

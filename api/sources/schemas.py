@@ -88,5 +88,5 @@ class SourceRecord(ResponseModel):
     type: str = Field(description="A DNS record type, `HOST` for a bare host or `ADDRESS` for one at AWS.")
     value: str
     host_id: UUID | None
-    is_outside: bool = Field(description="Whether no target contains it.")
+    is_outside: bool = Field(description="Whether no target contained it in the last complete sync.")
     dangling_reason: str | None = Field(description="The evidence that it points nowhere, if there is any.")

@@ -1,4 +1,4 @@
-"""The lane that updates which assets belong to each project."""
+"""The lane that updates which assets belong to each project, and the marks of assets."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -11,6 +11,7 @@ from runlane.db.connection import Connection
 from runlane.inventory.projects import membership
 from runlane.inventory.projects.membership import AffectedAsset
 from runlane.inventory.projects.model import RuleKind
+from runlane.inventory.sources import marks
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
 
@@ -52,7 +53,7 @@ class ProjectsSink(Sink):
         return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Recompute which projects the assets named in these events belong to. Idempotent."""
+        """Recompute the projects and marks of the assets named in these events. Idempotent."""
         grouped: dict[UUID, list[Envelope]] = defaultdict(list)
         for event in events:
             grouped[event.envelope.workspace_id].append(event.envelope)
@@ -70,6 +71,7 @@ async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelop
         ]
         kinds = sorted({kind for event in bulk_events for kind in _BULK_EVENTS[event.type]})
         await membership.request_reevaluation(conn, workspace_id, project_ids, kinds)
+    await marks.refresh_hosts(conn, workspace_id, {change.asset_id for change in changes if change.asset_id})
 
 
 def _to_asset_change(event: Envelope) -> AffectedAsset:

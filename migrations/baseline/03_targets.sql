@@ -123,8 +123,13 @@ CREATE TABLE source_records (
   path text COLLATE "C" NOT NULL,
   is_dangling boolean NOT NULL,
   is_released boolean NOT NULL DEFAULT false,
+  is_outside boolean NOT NULL,
+  dangling_reason text,
   UNIQUE (source_id, name, type, value),
   FOREIGN KEY (workspace_id, source_id) REFERENCES sources (workspace_id, id) ON DELETE CASCADE
 );
 CREATE INDEX source_records_by_path ON source_records (workspace_id, path);
 CREATE INDEX source_records_by_value ON source_records (value, workspace_id);
+CREATE INDEX source_records_released ON source_records (workspace_id) WHERE is_released;
+CREATE INDEX source_records_outside ON source_records (source_id, name) WHERE is_outside;
+CREATE INDEX source_records_dangling ON source_records (source_id, name) WHERE dangling_reason IS NOT NULL;

@@ -84,6 +84,15 @@ COMMENT ON COLUMN asset_origins.first_via IS 'The host, zone, tool, file or sour
 COMMENT ON COLUMN asset_origins.records IS 'The DNS records that a source lists.';
 CREATE INDEX asset_origins_by_source ON asset_origins (workspace_id, reference) WHERE kind = 'source';
 
+CREATE TABLE host_marks (
+  workspace_id uuid NOT NULL,
+  asset_id uuid NOT NULL,
+  mark text NOT NULL CHECK (mark IN ('unlisted', 'dangling', 'released')),
+  PRIMARY KEY (asset_id, mark),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
+);
+CREATE INDEX host_marks_by_mark ON host_marks (workspace_id, mark, asset_id);
+
 CREATE TABLE related_domains (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

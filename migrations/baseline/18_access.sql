@@ -19,7 +19,7 @@ GRANT USAGE ON SEQUENCE notifications_seq TO runlane_system;
 -- Merges and feed loads analyze the tables that they fill.
 GRANT MAINTAIN ON finding_locations TO runlane_system;
 GRANT MAINTAIN ON assets, ports, asset_services, technologies, urls, vulnerabilities, run_observations, feeds,
-  asset_addresses, advisories, advisory_ranges TO runlane_system;
+  asset_addresses, advisories, advisory_ranges, source_records TO runlane_system;
 
 -- Functions that run as the owner. An operator grants `runlane_enqueue` to an application's role.
 REVOKE ALL ON FUNCTION runlane_ensure_outbox_partitions, runlane_drop_outbox_partition, runlane_drop_archived_audit,
@@ -37,7 +37,7 @@ DECLARE
     targets, projects, project_scopes, sources, source_records,
     definition_versions, schedules, schedule_firings, pending_triggers,
     job_histories, run_targets, run_hosts, run_steps, run_needs, run_shards, dispatches, commands,
-    assets, asset_addresses, asset_origins, related_domains,
+    assets, asset_addresses, asset_origins, host_marks, related_domains,
     project_assets, ports, asset_services, urls, technologies, port_observations, http_responses,
     url_observations, screenshots, vulnerabilities, finding_locations, finding_activity, finding_counts,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,

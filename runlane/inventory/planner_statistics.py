@@ -18,9 +18,9 @@ MIN_PAGES: Final = 8
 _TABLES: Final = (
     "finding_locations",
     "assets", "ports", "asset_services", "technologies", "urls", "vulnerabilities", "run_observations",
-    "asset_addresses",
+    "asset_addresses", "source_records",
 )  # fmt: skip
-"""The tables that merges read. The system role has the MAINTAIN privilege on them."""
+"""The tables that merges and syncs read. The system role has the MAINTAIN privilege on them."""
 
 _OUTGROWN: Final = """
 SELECT name FROM unnest($1::text[]) AS name

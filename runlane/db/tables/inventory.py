@@ -105,6 +105,17 @@ asset_origins = table(
     index("asset_origins_by_source", "workspace_id, reference", where="kind = 'source'"),
 )
 
+# A way in which sources and scans disagree about an asset.
+host_marks = table(
+    "host_marks",
+    required("workspace_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    required("mark", sa.Text),
+    sa.PrimaryKeyConstraint("asset_id", "mark"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("host_marks_by_mark", "workspace_id, mark, asset_id"),
+)
+
 # A port found open on one address of an asset.
 ports = table(
     "ports",

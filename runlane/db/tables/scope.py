@@ -144,8 +144,13 @@ source_records = table(
     required("path", sa.Text(collation="C")),  # Of `name`, as in `assets`.
     required("is_dangling", sa.Boolean),  # An alias for a name that is missing from the source's own zones.
     required("is_released", sa.Boolean, default="false"),  # A cloud address that is no longer listed.
+    required("is_outside", sa.Boolean),  # A host that no target contained.
+    nullable("dangling_reason", sa.Text),
     unique("source_id", "name", "type", "value"),
     tenant_fk("source_id", "sources", ondelete="CASCADE"),
     index("source_records_by_path", "workspace_id, path"),
     index("source_records_by_value", "value, workspace_id"),
+    index("source_records_released", "workspace_id", where="is_released"),
+    index("source_records_outside", "source_id, name", where="is_outside"),
+    index("source_records_dangling", "source_id, name", where="dangling_reason IS NOT NULL"),
 )

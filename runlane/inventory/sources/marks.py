@@ -1,19 +1,22 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Marks for the hosts and records on which sources and scans disagree. They are computed when read."""
+"""Marks for the hosts and records on which sources and scans disagree.
 
+Marks are stored, so that a list can find a few among many hosts. A sync refreshes all of its workspace's, and
+the projects lane those of each host that changed.
+"""
+
+from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Boolean, ColumnElement, Text, literal_column, select
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy import ColumnElement, func, literal_column, select
 
-from runlane.db import query
+from runlane.db import locks, query
 from runlane.db.connection import Connection
-from runlane.db.containment import containing_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import source_records
+from runlane.db.tables import assets, host_marks, source_records, sources
 from runlane.inventory.sources.model import ZONE, SourceKind
 
 ORDERS: Final[Orders] = {
@@ -44,21 +47,20 @@ class RecordRow:
     dangling_reason: str | None
 
 
-def _dangling_reason(r: str) -> str:
-    """Build SQL for why the record aliased `r` points nowhere. It is NULL without evidence."""
-    return f"""CASE
-  WHEN {r}.is_dangling THEN 'The zone has no address or alias for ' || {r}.value || '.'
-  WHEN {r}.type IN ('A', 'AAAA') AND (
-    SELECT bool_and(d.is_released) FROM source_records d
-    WHERE d.workspace_id = {r}.workspace_id AND d.path = runlane_path(NULL, {r}.value))
-    THEN 'The AWS account no longer has ' || {r}.value || '.'
-  WHEN {r}.type = 'CNAME' AND EXISTS (
-    SELECT FROM assets h JOIN vulnerabilities v ON v.workspace_id = h.workspace_id AND v.asset_id = h.id
-    WHERE h.workspace_id = {r}.workspace_id AND h.path = {r}.path
+# Why the record `r` points nowhere. It is NULL without evidence.
+_DANGLING_REASON: Final = """CASE
+  WHEN r.is_dangling THEN 'The zone has no address or alias for ' || r.value || '.'
+  WHEN r.type IN ('A', 'AAAA') AND r.value IN (
+    SELECT name FROM source_records d WHERE workspace_id = $1 AND is_released AND NOT EXISTS (
+      SELECT FROM source_records WHERE workspace_id = $1 AND path = d.path AND NOT is_released OFFSET 0))
+    THEN 'The AWS account no longer has ' || r.value || '.'
+  WHEN r.type = 'CNAME' AND EXISTS (
+    SELECT FROM assets h, LATERAL (
+      SELECT * FROM vulnerabilities WHERE workspace_id = h.workspace_id AND asset_id = h.id OFFSET 0) v
+    WHERE h.workspace_id = r.workspace_id AND h.path = r.path
       AND v.check_id IN ('dangling-cname', 'stale-cname') AND v.status IN ('open', 'confirmed', 'accepted')
     OFFSET 0)
     THEN 'A scan found that the alias leads to a name that does not exist.' END"""
-
 
 _IS_PROVIDER: Final = f"s.kind <> '{SourceKind.CERTIFICATE_TRANSPARENCY}'"
 
@@ -91,24 +93,54 @@ _HOST_MARKS: Final = {
   ELSE (assets.addresses <> '{{}}' OR {_HAS_SERVICE})
     AND {_is_provided(f"r.path = ANY({_PARENTS}) AND r.type = '{ZONE}'")}
     AND NOT {_is_provided(f"r.path = ANY({_WILDCARDS})")} END""",
-    HostMark.DANGLING: f"""EXISTS (
+    HostMark.DANGLING: """EXISTS (
   SELECT FROM source_records r WHERE r.workspace_id = assets.workspace_id AND r.path = assets.path
-    AND {_dangling_reason("r")} IS NOT NULL OFFSET 0)""",
+    AND r.dangling_reason IS NOT NULL OFFSET 0)""",
     HostMark.RELEASED: "NOT assets.enabled",
 }
-
-HOST_MARKS: Final[ColumnElement[Any]] = literal_column(
-    "array_remove(ARRAY[{}], NULL)".format(
-        ", ".join(f"CASE WHEN {condition} THEN '{mark}' END" for mark, condition in _HOST_MARKS.items())
-    ),
-    ARRAY(Text),
+_MARKS: Final = ", ".join(
+    f"CASE WHEN {condition} THEN '{mark}' END" for mark, condition in _HOST_MARKS.items()
 )
+
+# A locked record belongs to a sync, which may be waiting for our lock and will then refresh it.
+_REFRESH_RECORDS: Final = f"""
+WITH current AS MATERIALIZED (SELECT r.id, r.dangling_reason, {_DANGLING_REASON} AS reason FROM %s r)
+UPDATE source_records r SET dangling_reason = c.reason
+FROM (SELECT * FROM current WHERE dangling_reason IS DISTINCT FROM reason OFFSET 0) c,
+  LATERAL (SELECT id FROM source_records WHERE id = c.id FOR UPDATE SKIP LOCKED) held
+WHERE r.id = held.id
+"""
+_REFRESH_HOSTS: Final = f"""
+WITH current AS MATERIALIZED (
+  SELECT id, array_remove(ARRAY[{_MARKS}], NULL) AS marks,
+    ARRAY(SELECT mark FROM host_marks WHERE asset_id = assets.id) AS stored
+  FROM %s assets
+), removed AS (
+  DELETE FROM host_marks m USING current c
+  WHERE NOT c.stored <@ c.marks AND m.asset_id = c.id AND m.mark <> ALL (c.marks)
+)
+INSERT INTO host_marks (workspace_id, asset_id, mark)
+SELECT $1, c.id, mark
+FROM (SELECT * FROM current WHERE NOT marks <@ stored OFFSET 0) c, unnest(c.marks) AS mark,
+  LATERAL (SELECT FROM assets WHERE id = c.id FOR KEY SHARE SKIP LOCKED) kept
+WHERE mark <> ALL (c.stored)
+"""
+_ALL: Final = "(SELECT * FROM {} WHERE workspace_id = $1)"
+_CHOSEN_HOSTS: Final = """(
+  SELECT a.* FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+  WHERE a.workspace_id = $1)"""
+_CHOSEN_RECORDS: Final = f"""(
+  SELECT r.* FROM {_CHOSEN_HOSTS} a,
+  LATERAL (SELECT * FROM source_records WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0) r)"""
+
+_OF_HOST: Final = (
+    select(host_marks.c.mark)
+    .filter_by(workspace_id=assets.c.workspace_id, asset_id=assets.c.id)
+    .correlate(assets)
+)
+HOST_MARKS: Final = func.array(_OF_HOST.order_by(host_marks.c.mark).scalar_subquery())
 """The marks of a row of `assets`."""
 
-_IS_OUTSIDE: Final = literal_column(
-    f"(NOT EXISTS (SELECT FROM {containing_sql('source_records')} t))", Boolean
-)
-_DANGLING_REASON: Final = literal_column(_dangling_reason("source_records"), Text)
 _HOST_ID: Final[ColumnElement[Any]] = literal_column(
     "(SELECT id FROM assets WHERE workspace_id = source_records.workspace_id AND path = source_records.path)"
 )
@@ -116,23 +148,34 @@ _HOST_ID: Final[ColumnElement[Any]] = literal_column(
 
 def has_mark(mark: str) -> ColumnElement[bool]:
     """Build a condition on `assets` for those with a `HostMark`."""
-    return literal_column(f"({_HOST_MARKS[HostMark(mark)]})", Boolean)
+    return _OF_HOST.where(host_marks.c.mark == query.planned(str(mark))).exists()
+
+
+async def refresh_all(conn: Connection, workspace_id: UUID, timeout_s: float | None = None) -> None:
+    """Recompute a workspace's marks. Call this after the transaction has taken its other locks."""
+    await locks.lock(conn, f"marks/{workspace_id}")
+    await conn.execute(_REFRESH_RECORDS % _ALL.format("source_records"), workspace_id, timeout=timeout_s)
+    await conn.execute(_REFRESH_HOSTS % _ALL.format("assets"), workspace_id, timeout=timeout_s)
+
+
+async def refresh_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collection[UUID]) -> None:
+    """Like `refresh_all`, for the distinct hosts `asset_ids` and their records."""
+    if asset_ids and await query.exists(conn, sources, sources.c.workspace_id == workspace_id):
+        await locks.lock(conn, f"marks/{workspace_id}")
+        await conn.execute(_REFRESH_RECORDS % _CHOSEN_RECORDS, workspace_id, list(asset_ids))
+        await conn.execute(_REFRESH_HOSTS % _CHOSEN_HOSTS, workspace_id, list(asset_ids))
 
 
 async def list_records(
     conn: Connection, workspace_id: UUID, source_id: UUID, mark: RecordMark | None, page: PageRequest
 ) -> Page[RecordRow]:
     """List the records of a source's last complete sync, or only those with a mark."""
-    columns = query.columns(
-        source_records, RecordRow, host_id=_HOST_ID, is_outside=_IS_OUTSIDE, dangling_reason=_DANGLING_REASON
-    )
-    statement = select(*columns).where(
-        source_records.c.workspace_id == workspace_id,
-        source_records.c.source_id == source_id,
-        ~source_records.c.is_released,
+    record = source_records.c
+    statement = select(*query.columns(source_records, RecordRow, host_id=_HOST_ID)).where(
+        record.workspace_id == workspace_id, record.source_id == source_id, ~record.is_released
     )
     if mark:
         statement = statement.where(
-            _IS_OUTSIDE if mark is RecordMark.OUTSIDE else _DANGLING_REASON.is_not(None)
+            record.is_outside if mark is RecordMark.OUTSIDE else record.dangling_reason.is_not(None)
         )
     return await fetch_page(conn, statement, ORDERS, page, RecordRow)

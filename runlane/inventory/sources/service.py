@@ -25,6 +25,7 @@ from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import secrets, sources, work_dead_letters, work_items, workspaces
 from runlane.inventory.origins import Listing, record_listing
+from runlane.inventory.sources import marks
 from runlane.inventory.sources.model import FILE_KINDS, KINDS, SourceKind
 from runlane.inventory.targets.networks import get_address_space
 from runlane.work import kinds, payloads
@@ -200,6 +201,7 @@ async def delete_source(
     source = await get_source(conn, workspace_id, source_id, lock=True)
     await record_listing(conn, workspace_id, Listing(source.id, source.name, {}, True, source.network_id))
     await query.execute(conn, delete(sources).filter_by(workspace_id=workspace_id, id=source_id))
+    await marks.refresh_all(conn, workspace_id)
     await _audit(conn, source, AuditAction.SOURCE_REMOVE, audit)
     return source
 

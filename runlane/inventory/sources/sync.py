@@ -24,7 +24,8 @@ from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.tables import sources, targets
 from runlane.inventory.origins import Listing, record_listing
-from runlane.inventory.sources import aws, providers, service
+from runlane.inventory.planner_statistics import analyze_outgrown_tables
+from runlane.inventory.sources import aws, marks, providers, service
 from runlane.inventory.sources.handlers import SYNC
 from runlane.inventory.sources.model import (
     ADDRESS,
@@ -64,13 +65,14 @@ READERS: Final[Mapping[SourceKind, providers.Reader]] = {
 # An address that left the account is remembered for as long as a DNS record points to it.
 _ADD_RECORDS: Final = """
 MERGE INTO source_records r
-USING unnest($3::text[], $4::text[], $5::text[], $6::bool[]) AS n (name, type, value, is_dangling)
+USING unnest($3::text[], $4::text[], $5::text[], $6::bool[], $7::bool[])
+  AS n (name, type, value, is_dangling, is_outside)
 ON r.workspace_id = $1 AND r.source_id = $2 AND (r.name, r.type, r.value) = (n.name, n.type, n.value)
 WHEN NOT MATCHED THEN
-  INSERT (workspace_id, source_id, name, type, value, is_dangling, path)
-  VALUES ($1, $2, n.name, n.type, n.value, n.is_dangling, runlane_path($7, n.name))
-WHEN MATCHED AND (r.is_released OR r.is_dangling <> n.is_dangling) THEN
-  UPDATE SET is_released = false, is_dangling = n.is_dangling
+  INSERT (workspace_id, source_id, name, type, value, is_dangling, is_outside, path)
+  VALUES ($1, $2, n.name, n.type, n.value, n.is_dangling, n.is_outside, runlane_path($8, n.name))
+WHEN MATCHED AND (r.is_released OR r.is_dangling <> n.is_dangling OR r.is_outside <> n.is_outside) THEN
+  UPDATE SET is_released = false, is_dangling = n.is_dangling, is_outside = n.is_outside
 """
 _REMOVE_RECORDS: Final = f"""
 WITH unlisted AS (
@@ -159,12 +161,7 @@ class SourceSyncer:
 
 
 async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> None:
-    key = (source.workspace_id, source.id)
-    columns = [[record[index] for record in inventory.records] for index in range(len(Record._fields))]
-    flags = list(inventory.records.values())
     await conn.execute(f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT_S}s'")
-    await conn.execute(_REMOVE_RECORDS, *key, *columns, source.regions, timeout=STATEMENT_TIMEOUT_S)
-    await conn.execute(_ADD_RECORDS, *key, *columns, flags, source.network_id, timeout=STATEMENT_TIMEOUT_S)
     hosts: dict[str, dict[str, list[str]]] = {}
     for record in inventory.records:
         if record.is_host:
@@ -175,6 +172,7 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
         await _create_targets(conn, source, inventory)
     listing = Listing(source.id, source.name, hosts, True, source.network_id)
     result = await record_listing(conn, source.workspace_id, listing)
+    await _store_records(conn, source, inventory, set(result.outside))
     if source.kind is SourceKind.AWS_ADDRESSES:
         await conn.execute(_SWITCH_ADDRESSES, source.workspace_id, str(source.id))
     skipped = inventory.skipped
@@ -188,6 +186,21 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
         hosts=len(hosts),
         outside=len(result.outside),
     )
+    await marks.refresh_all(conn, source.workspace_id, STATEMENT_TIMEOUT_S)  # Reads `synced_at`.
+
+
+async def _store_records(
+    conn: Connection, source: SourceRow, inventory: Inventory, outside: set[str]
+) -> None:
+    key = (source.workspace_id, source.id)
+    columns = [[record[index] for record in inventory.records] for index in range(len(Record._fields))]
+    flags = (
+        list(inventory.records.values()),
+        [each.is_host and each.name in outside for each in inventory.records],
+    )
+    await conn.execute(_REMOVE_RECORDS, *key, *columns, source.regions, timeout=STATEMENT_TIMEOUT_S)
+    await conn.execute(_ADD_RECORDS, *key, *columns, *flags, source.network_id, timeout=STATEMENT_TIMEOUT_S)
+    await analyze_outgrown_tables(conn)
 
 
 async def _create_targets(conn: Connection, source: SourceRow, inventory: Inventory) -> None:

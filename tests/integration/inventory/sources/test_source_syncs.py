@@ -2,17 +2,22 @@
 
 import asyncio
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
+from lanes.sinks.projects import ProjectsSink
+from runlane.bridge.events import BusEvent
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepPart
 from runlane.processes.queue_worker import build_functions
+from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.bus.receivers import Reply, receiver
 from tests.support.cli import Terminal
 from tests.support.console.client import signed_in, text_of
 from tests.support.console.seed import run_lanes
+from tests.support.registry.merge_harness import MergeHarness, at
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.sources import SourceHarness
 from tests.support.waiting import until
@@ -90,17 +95,37 @@ async def test_marks_need_evidence(sources: SourceHarness, pool: Pool) -> None:
     assert await sources.list_hosts(mark="unlisted") == ["93.184.216.36", "shadow.corp.test"]
     assert await sources.list_values("/v1/hosts", "marks", host="old.corp.test") == [["dangling"]]
     assert await sources.list_names(source, mark="dangling") == ["old.corp.test"]
-    await pool.execute(
-        """INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
-                                        first_seen, last_seen)
-           SELECT workspace_id, id, 'stale-cname', 'n', 'low', sha256(''), now(), now() FROM assets
-           WHERE value = 'shop.corp.test'"""
-    )
-    assert await sources.list_hosts(mark="dangling") == ["old.corp.test", "shop.corp.test"]
     async with sources.api.caller("theirs") as other:
         assert await SourceHarness(sources.api, other).list_values("/v1/sources", "name") == []
-    await sources.upload("list", "shadow.corp.test\n93.184.216.36", "approved")
+    approved = await sources.upload("list", "shadow.corp.test\n93.184.216.36", "approved")
     assert await sources.list_hosts(mark="unlisted") == []
+    await sources.caller.http.delete(f"/v1/sources/{approved['id']}")
+    assert await sources.list_hosts(mark="unlisted") == ["93.184.216.36", "shadow.corp.test"]
+
+
+async def test_marks_follow_scans(sources: SourceHarness, pool: Pool) -> None:
+    merges = MergeHarness(pool, sources.caller.workspace_id, uuid4(), uuid4(), uuid4())
+    merges.run_id, merges.target_id = await merges.add_run(), await merges.add_target("domain", "corp.test")
+    merges.asset_id = await merges.add_asset("shop.corp.test")
+    source = await sources.upload("zone_file", ZONE)
+    scans: dict[Category, dict[str, object]] = {
+        Category.SUBDOMAINS: {"name": "shadow.corp.test", "records": {"A": ["93.184.216.40"]}},
+        Category.VULNERABILITIES: {
+            "host": "shop.corp.test",
+            "check": "stale-cname",
+            "name": "n",
+            "severity": "low",
+        },
+    }
+
+    for category, record in scans.items():
+        merged = await merges.merge(category, merges.job(category, record))
+        async with pool.acquire() as conn, conn.transaction():
+            await ProjectsSink().handle(conn, [BusEvent(event, 1, at(0)) for event in merged.envelopes])
+
+    assert await sources.list_hosts(mark="unlisted") == ["shadow.corp.test"]
+    assert await sources.list_hosts(mark="dangling") == ["old.corp.test", "shop.corp.test"]
+    assert await sources.list_names(source, mark="dangling") == ["old.corp.test", "shop.corp.test"]
 
 
 async def test_sweep_syncs_due_sources_and_reports_each_failure_once(
