@@ -28,8 +28,8 @@ async def describe_ownership(context: Context, host: Host) -> list[Block | None]
         Column(
             "Origin", lambda row: Lines(row.description, row.withdrawn_at and ["Withdrawn", row.withdrawn_at])
         ),
-        Column("First seen", "first_seen", "xs"),
-        Column("Last seen", "last_seen", "xs"),
+        Column("First seen", "first_seen", "m"),
+        Column("Last seen", "last_seen", "m"),
     ]
     origins = await rest.list_host_origins(context.access, host.id)
     tags = Chips([Link(tag, with_query("/inventory", tag=tag)) for tag in host.tags])

@@ -46,8 +46,9 @@ class UploadForm(SourceUpload):
 
 
 def _get_marks(record: SourceRecord) -> list[object]:
-    marks: list[object] = [Status("outside")] if record.is_outside else []
-    return [*marks, Lines(Status("dangling"), record.dangling_reason)] if record.dangling_reason else marks
+    outside = record.is_outside and "No target contained it in the last sync."
+    reasons = {"outside": outside, "dangling": record.dangling_reason}
+    return [Lines(Status(mark), reason) for mark, reason in reasons.items() if reason]
 
 
 @page("/sources", Scope.TARGETS_READ, "Sources")
@@ -95,7 +96,7 @@ async def show_source(context: Context, host_source_id: UUID) -> View:
             sort="name",
         ),
         Column("Type", "type", "xs"),
-        Column("Value", lambda row: Mono(row.value)),
+        Column("Value", lambda row: row.value and Mono(row.value)),
         Column("Marks", _get_marks),
     ]
     table = Table(found.items, columns, title="Records", empty="No records.", wrap=True)
