@@ -18,6 +18,7 @@ from benchmarks import (
     merges,
     publishing,
     scaling,
+    slow_lane,
 )
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
@@ -68,6 +69,10 @@ async def _merges(session: Session) -> list[Bound]:
     return await merges.measure(platform.stack, platform.settings.storage, session.options.records)
 
 
+async def _slow_lane(session: Session) -> list[Bound]:
+    return await slow_lane.measure(session.platform, session.pool)
+
+
 async def _large(session: Session) -> list[Bound]:
     sizes = large.Sizes(session.options.jobs)
     measured = await large.measure(session.platform, session.pool, session.client, sizes)
@@ -81,6 +86,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "lists": _lists,
     "scaling": _scaling,
     "merges": _merges,
+    "slow-lane": _slow_lane,
     "large": _large,
 }
 

@@ -17,7 +17,7 @@ from runlane.bridge.events import BusEvent
 from runlane.core.backoff import pause
 
 MAX_EVENTS: Final = 7_000
-"""Enough for a lane that lags as far as the relay's pacing allows."""
+"""Enough for a lane that is two of the relay's batches behind."""
 
 MAX_LENGTH: Final = 12_000_000
 """Bytes of encoded events."""

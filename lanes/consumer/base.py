@@ -338,7 +338,7 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
-        """Save this lane's position in the event stream."""
+        """Save that this lane is done with the events after `position.read_seq`, up to `progress`."""
 
     @abstractmethod
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:

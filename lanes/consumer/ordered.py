@@ -33,7 +33,7 @@ class OrderedConsumer(LaneConsumer):
         await self._dead_letters.write_unroutable(
             [message for message in old if message.sequence == NO_SEQUENCE]
         )
-        if not fresh and old:
+        if not fresh and old and not old[-1].is_trimmed:
             done = HandledBatch()
         elif not fresh:
             self._pending_cursor = "0"  # Another instance may have left entries pending.

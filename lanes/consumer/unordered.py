@@ -47,11 +47,14 @@ class UnorderedConsumer(LaneConsumer):
         messages.sort(key=lambda message: message.sequence)
         if not messages:
             return await self._handle_idle(position)
-        if any(message.is_trimmed for message in messages):
-            # Rewinding makes the lane backfill the trimmed entries from the outbox.
+        if trimmed := [message for message in messages if message.is_trimmed]:
+            # Backfill at once, because a busy stream may also trim whatever the next iteration reads.
             await checkpoints.rewind(self._conn, self._lane)
             self._pending_cursor = "0"
-            return HandledBatch([message for message in messages if message.is_trimmed])
+            position, done = replace(position, read_seq=position.last_seq), HandledBatch()
+            if position.read_seq < position.published_seq:
+                done = await self._backfill(position, position.published_seq)
+            return HandledBatch(trimmed + done.messages, done.attempted)
         return await self._handle(position, messages, {message.sequence for message in retries})
 
     async def _advance_position(self, position: LanePosition) -> LanePosition:
@@ -113,9 +116,9 @@ class UnorderedConsumer(LaneConsumer):
         await self._deliver_all(done, batch, retries)
         newly_read = [message for message in batch if message.sequence > position.read_seq]
         await self._dead_letters.write_unroutable(newly_read)
-        await self._save_progress(
-            position,
-            checkpoints.CheckpointUpdate(newly_read[-1].sequence if newly_read else position.read_seq),
+        read_seq = newly_read[-1].sequence if newly_read else position.read_seq
+        await checkpoints.advance(
+            self._conn, self._lane, checkpoints.CheckpointUpdate(position.last_seq), read_seq=read_seq
         )
         return done
 
@@ -178,7 +181,10 @@ class UnorderedConsumer(LaneConsumer):
         return True
 
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
-        checkpoint = replace(progress, last_seq=position.last_seq)
+        # The checkpoint must follow a backfill unless an earlier event awaits a retry. On a busy stream,
+        # trimmed entries rewind the lane after every batch, and it would otherwise repeat that batch.
+        awaits_retry = position.last_seq < position.read_seq
+        checkpoint = replace(progress, last_seq=position.last_seq) if awaits_retry else progress
         await checkpoints.advance(self._conn, self._lane, checkpoint, read_seq=progress.last_seq)
 
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:

@@ -4,6 +4,8 @@ The relay gives each event a sequence number, appends it to the stream and marks
 accepts each number only once and in order, so it has no gaps or duplicates, even after a crash. If Redis
 loses events, the relay publishes them again.
 
+The relay never waits for a lane. A lane whose unread events Redis has trimmed reads them from the outbox.
+
 Several relays may run, but only the one that holds a lease in the database publishes.
 """
 
@@ -22,7 +24,6 @@ from prometheus_client import Counter, Histogram
 from redis.exceptions import OutOfMemoryError
 
 from lanes.publish_cache import CachedEvents, PublishCache
-from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bridge.bus import checkpoints, dead_letters, leadership, outbox, stream
 from runlane.bridge.events import BusEvent, find_leaf
 from runlane.bridge.events.wire import to_fields, validate
@@ -35,9 +36,11 @@ from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
+READ_LIMIT: Final = 3_000
+"""Maximum number of events per relay iteration."""
+
 RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 500
-PACE_INTERVAL: Final = timedelta(milliseconds=20)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
@@ -120,7 +123,7 @@ class OutboxRelay:
         self._conn = conn
         self._publisher = publisher
         self._cache = cache or PublishCache()
-        self._pacer = Pacer(cap)
+        self._cap = cap
         self._has_backlog = False  # Whether events were waiting that did not fit into the latest batch.
         self._wake = asyncio.Event()
         self._announced_events = 0  # An estimate of the events recorded since the latest batch began.
@@ -190,9 +193,7 @@ class OutboxRelay:
                     self._chunk_size //= 2  # The request itself counts toward the limit.
                 continue
             health.report_progress("relay")
-            if self._pacer.hold is HoldReason.PACE:
-                await pause(PACE_INTERVAL, stop)
-            elif not self._has_backlog:
+            if not self._has_backlog:
                 await self._wait_for_events(stop, self._linger(published, clock() - started))
 
     async def _free_memory(self) -> int:
@@ -204,7 +205,7 @@ class OutboxRelay:
         newest = await self._publisher.get_newest()
         if newest is None:
             return 0
-        slowest = (await outbox.read_snapshot(self._conn, self._watermark.last_id)).slowest
+        slowest = await checkpoints.get_slowest(self._conn, max_lag=self._cap)
         trimmed = await self._publisher.trim(0 if slowest is None else newest.sequence - slowest)
         if await self._publisher.get_memory_usage() >= 1:
             trimmed += await self._publisher.trim(0)
@@ -223,10 +224,9 @@ class OutboxRelay:
         position = self._position or await self._find_position()
         # The position is unknown unless this iteration succeeds.
         self._position = None
-        bus = await outbox.read_snapshot(self._conn, self._watermark.last_id, self._pacer.lag_limits)
+        bus = await outbox.read_snapshot(self._conn, self._watermark.last_id)
         self._watermark.observe_snapshot(bus)
-        limit = self._pacer.limit(position.last, bus, asyncio.get_running_loop().time())
-        events = await self._next_events(position, bus, limit) if limit else []
+        events = await self._next_events(position, bus)
         if events is None:
             return 0
         with self._cache.publishing():
@@ -235,16 +235,14 @@ class OutboxRelay:
         self._has_backlog &= published > 0
         return published
 
-    async def _next_events(
-        self, position: _Position, bus: outbox.BusSnapshot, limit: int
-    ) -> list[BusEvent] | None:
+    async def _next_events(self, position: _Position, bus: outbox.BusSnapshot) -> list[BusEvent] | None:
         """Return the next events to publish, giving sequence numbers to those that have none yet.
 
         Returns None if another process has taken over publishing or has assigned sequence numbers. `position`
         may then be outdated, so the caller must find the end of the Redis stream again.
         """
         if bus.last_seq > position.last:
-            events = await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
+            events = await outbox.read(self._conn, position.last + 1, bus.last_seq, READ_LIMIT)
             self._has_backlog = position.last + len(events) < bus.last_seq or bus.has_more
             return events
         if not bus.has_more:
@@ -254,14 +252,14 @@ class OutboxRelay:
                 self._renew_at = 0.0
                 return None
             sequenced = await outbox.assign_sequences(
-                self._conn, limit, self._watermark.last_id, self._workspace_cursor
+                self._conn, READ_LIMIT, self._watermark.last_id, self._workspace_cursor
             )
         if sequenced is None or sequenced.before != position.last:
             return None
         self._watermark.observe_batch(sequenced)
         self._workspace_cursor = sequenced.workspace_cursor
-        self._has_backlog = not sequenced.is_complete or len(sequenced.events) > limit
-        return sequenced.events[:limit]
+        self._has_backlog = not sequenced.is_complete or len(sequenced.events) > READ_LIMIT
+        return sequenced.events[:READ_LIMIT]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
         """Append events to the Redis stream, and return the position of the stream's new end.
@@ -299,7 +297,7 @@ class OutboxRelay:
         """
         newest = await self._publisher.get_newest()
         # Read this after the stream, because numbers are committed before they are published.
-        bus = await outbox.read_snapshot(self._conn, lag_limits=self._pacer.lag_limits)
+        bus = await outbox.read_snapshot(self._conn)
         if newest is not None:
             mismatch = await self._find_mismatch(newest, bus)
             if mismatch is None:
@@ -308,7 +306,7 @@ class OutboxRelay:
                 return _Position(newest.sequence)
             log.error("stream_mismatch", reason=mismatch, newest=newest.sequence, last_seq=bus.last_seq)
             await self._publisher.delete_stream(newest.sequence)
-        floor = bus.slowest
+        floor = await checkpoints.get_slowest(self._conn, max_lag=self._cap)
         if floor is None:
             floor = bus.last_seq if bus.oldest_unpublished is None else bus.oldest_unpublished - 1
         following = await outbox.read(self._conn, floor + 1, bus.last_seq, 1)
@@ -350,8 +348,6 @@ class OutboxRelay:
         return max(inbox_rows, letters) >= PRUNE_BATCH_SIZE
 
     def _linger(self, published: int, publish_s: float) -> timedelta:
-        if self._pacer.hold:
-            return PACE_INTERVAL  # Avoid waking for every insert while events are being held.
         if published >= BUSY_EVENTS:
             return max(BUSY_INTERVAL - timedelta(seconds=publish_s), timedelta(0))
         return min(published * LINGER_PER_EVENT, MAX_LINGER)

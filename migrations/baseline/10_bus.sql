@@ -136,7 +136,7 @@ COMMENT ON COLUMN lane_checkpoints.last_seq IS 'All events up to here were handl
 COMMENT ON COLUMN lane_checkpoints.read_seq IS 'All events up to here were read; used to detect gaps.';
 COMMENT ON COLUMN lane_checkpoints.start_seq IS 'Events up to here predate the lane.';
 COMMENT ON COLUMN lane_checkpoints.paused_at IS 'When an operator paused it; other lanes continue.';
-COMMENT ON COLUMN lane_checkpoints.heartbeat_at IS 'A lane with a stale heartbeat exerts no backpressure.';
+COMMENT ON COLUMN lane_checkpoints.heartbeat_at IS 'Expired events are kept for a lane with a recent heartbeat.';
 
 CREATE FUNCTION runlane_drop_outbox_partition(partition text) RETURNS boolean
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, public SET timezone = 'UTC'

@@ -16,7 +16,7 @@ from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit_log import AuditArchive, AuditEventRow
-from runlane.bridge.bus.outbox import LANE_DEAD_AFTER
+from runlane.bridge.bus.checkpoints import LANE_DEAD_AFTER
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.scanning import JobResultCleaned
 from runlane.core import names

@@ -10,7 +10,6 @@ from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from lanes.relays.backpressure import BRAKE_RATIO
 from lanes.runner import SINKS
 from runlane.alerts.notifications.model import (
     DEFAULT_MIN_SEVERITY,
@@ -102,7 +101,6 @@ class RunRecords:
     max_repeats: int
     """The allowed duplicates per delivery: one for each fault injected into a sender."""
     is_full: bool
-    cap: int
 
 
 async def check_bus(conn: Connection, records: RunRecords) -> list[str]:
@@ -118,7 +116,7 @@ async def check_bus(conn: Connection, records: RunRecords) -> list[str]:
         ("duplicate deliveries", _DUPLICATE_DELIVERIES),
     ):
         problems += _describe(label, [row["offender"] for row in await conn.fetch(statement)])
-    problems += await _check_lanes(conn, effects, records.cap)
+    problems += await _check_lanes(conn, effects)
     problems += await _check_effects(conn, effects)
     problems += await _check_deliveries(conn, records)
     if records.is_full:
@@ -191,16 +189,13 @@ def _check_outbox(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:
     return problems + _describe("partially stored transactions", torn)
 
 
-async def _check_lanes(conn: Connection, effects: ExpectedEffects, cap: int) -> list[str]:
+async def _check_lanes(conn: Connection, effects: ExpectedEffects) -> list[str]:
     bus = await get_bus_status(conn)
     problems = [
         f"lane {status.lane} is {status.lag_events} events behind"
         for status in bus.lanes
         if status.lag_events
     ]
-    slowest = min(status.last_seq for status in bus.lanes)
-    if bus.published_seq - slowest >= BRAKE_RATIO * cap:
-        problems.append(f"relay backpressure: published up to {bus.published_seq}, slowest lane at {slowest}")
     for sink in SINKS:
         if sink.is_ordered:
             continue  # Ordered lanes do not use the inbox.

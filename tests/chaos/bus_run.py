@@ -46,7 +46,7 @@ FROZEN_EVERY: Final = 4
 
 MEAN_GAP_S: Final = 2.0
 SMALL_CAP: Final = 20_000
-"""The stream length for odd seeds, short enough to cause backfills and relay backpressure."""
+"""The stream length for odd seeds, short enough to cause backfills."""
 
 CHECK_EVERY_S: Final = 5.0
 IDLE_LIMIT_S: Final = 600.0
@@ -246,8 +246,7 @@ class BusChaosRun:
 
     async def _verify(self, tenants: Sequence[Tenant]) -> None:
         injections = sum(times for name, times in self._injector.counts.items() if name.split()[0] in SENDERS)
-        cap = self._platform.settings.stream_max_length
-        records = RunRecords(self._ledger, tenants, self._webhooks, injections, self._plan.is_full, cap)
+        records = RunRecords(self._ledger, tenants, self._webhooks, injections, self._plan.is_full)
         self._outcome.problems += await remaining_problems(lambda: self._problems(records), VERIFY_LIMIT_S)
 
     async def _problems(self, records: RunRecords) -> list[str]:

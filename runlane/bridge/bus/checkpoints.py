@@ -13,7 +13,7 @@ from typing import Final
 from uuid import UUID
 
 import asyncpg
-from sqlalchemy import delete, select, tuple_, update
+from sqlalchemy import delete, func, select, tuple_, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.bus.dead_letters import DeadLetterStatus
@@ -27,6 +27,9 @@ from runlane.db.tables import bus_state, lane_checkpoints, lane_inbox
 
 DOWN_AFTER_S: Final = 30
 """Heartbeat age at which a lane is reported as down. An idle lane writes one every two seconds."""
+
+LANE_DEAD_AFTER: Final = timedelta(minutes=10)
+"""Heartbeat age after which retention no longer keeps expired events for a lane."""
 
 LAGGING_AFTER_S: Final = 60
 """Age of the oldest unhandled event at which a lane is reported as lagging."""
@@ -292,6 +295,18 @@ async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
 async def get_last_sequence(conn: Connection) -> int:
     """Return the highest sequence number that has been assigned to an event."""
     return int(await query.fetch_value(conn, _LAST_SEQUENCE))
+
+
+async def get_slowest(conn: Connection, *, max_lag: int) -> int | None:
+    """Return the lowest checkpoint of the running lanes that lag by at most `max_lag` events, if any."""
+    lane = lane_checkpoints.c
+    statement = select(func.min(lane.last_seq)).where(
+        ~_IS_PAUSED,
+        lane.heartbeat_at > query.clock_timestamp() - LANE_DEAD_AFTER,
+        lane.last_seq >= select(bus_state.c.published_seq).scalar_subquery() - max_lag,
+    )
+    slowest: int | None = await query.fetch_value(conn, statement)
+    return slowest
 
 
 async def rewind(conn: Connection, lane: str) -> None:

@@ -13,7 +13,6 @@ Source: event bridge specification, "Publishing".
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
@@ -40,12 +39,6 @@ MAX_READ_LENGTH: Final = 8_000_000
 """Characters of JSON that one call reads from the outbox, to limit memory use when events are large."""
 
 BEST_EFFORT_TIMEOUT_S: Final = 2.0
-
-LANE_DEAD_AFTER: Final = timedelta(minutes=10)
-"""Heartbeat age at which the relay stops waiting for a lane. The lane later catches up from the outbox."""
-
-LANE_ACTIVE_WITHIN: Final = timedelta(seconds=5)
-"""A lane counts as active if it wrote its checkpoint within this time."""
 
 WORKSPACE_PAGE_SIZE: Final = 500
 """Workspaces that the relay checks per iteration, in addition to those that own the oldest events."""
@@ -139,33 +132,13 @@ async def _insert(conn: Connection, rows: Sequence[NewRow], announced_count: int
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """The progress of event delivery: what is waiting to be published, and how far the lanes have read.
-
-    The task that publishes events to Redis uses it to decide how many to publish next.
-    """
+    """The events that are waiting to be published, and the transactions that may still add some."""
 
     last_seq: int  # Highest sequence number assigned.
-    slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
-    slowest_active: int | None  # Lowest read position of the active lanes within the lag limit.
     oldest_unpublished: int | None  # Lowest sequence number not marked as published.
     has_more: bool  # Whether events are waiting for a sequence number.
     oldest_running: int  # Transaction id: the snapshot's xmin.
     next_transaction: int  # Transaction id: the snapshot's xmax.
-
-
-@dataclass(frozen=True, slots=True)
-class LagLimits:
-    """How many events a lane may fall behind before the relay stops slowing down for it.
-
-    `live` applies to lanes that are running, as shown by a recent heartbeat. `active` applies to lanes that
-    are making progress, as shown by a position saved in the last few seconds.
-    """
-
-    live: int
-    active: int
-
-
-NO_LAG_LIMITS: Final = LagLimits(2**62, 2**62)
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,12 +211,6 @@ _COLUMNS: Final = "last_seq, workspace_id, occurred_at, events, template_fields,
 
 _SNAPSHOT: Final = """
 SELECT b.last_seq,
-  (SELECT min(c.last_seq) FROM lane_checkpoints c
-   WHERE c.heartbeat_at > clock_timestamp() - $2::interval AND c.paused_at IS NULL
-     AND c.last_seq >= b.published_seq - $3::bigint) AS slowest,
-  (SELECT min(c.read_seq) FROM lane_checkpoints c
-   WHERE c.updated_at > clock_timestamp() - $4::interval AND c.paused_at IS NULL
-     AND c.read_seq >= b.published_seq - $5::bigint) AS slowest_active,
   CASE WHEN b.published_seq < b.last_seq THEN b.published_seq + 1 END AS oldest_unpublished,
   EXISTS (SELECT 1 FROM outbox_batches o WHERE o.last_seq IS NULL AND o.id > $1) AS has_more,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running,
@@ -332,16 +299,12 @@ OLDEST_UNPUBLISHED_AT: Final = """least(
 """SQL for the time of the next event to publish, given `bus_state b`. NULL if there is none."""
 
 
-async def read_snapshot(
-    conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
-) -> BusSnapshot:
-    """Check whether events are waiting to be published to Redis, and how far the lanes have read.
+async def read_snapshot(conn: Connection, after_id: int = 0) -> BusSnapshot:
+    """Check whether events are waiting to be published to Redis.
 
     To save time, only outbox rows with ids above `after_id` are searched for new events.
     """
-    (row,) = await conn.fetch(
-        _SNAPSHOT, after_id, LANE_DEAD_AFTER, lag_limits.live, LANE_ACTIVE_WITHIN, lag_limits.active
-    )
+    (row,) = await conn.fetch(_SNAPSHOT, after_id)
     return BusSnapshot(*row.values())
 
 

@@ -66,7 +66,7 @@ lane_checkpoints = table(
     required("start_seq", sa.BigInteger, default="0"),  # Events up to here predate the lane.
     nullable("last_entry_id", sa.Text),
     required("lost", sa.BigInteger, default="0"),
-    nullable("heartbeat_at", Timestamp),  # A lane with a stale heartbeat exerts no backpressure.
+    nullable("heartbeat_at", Timestamp),  # Expired events are kept for a lane with a recent heartbeat.
     nullable("paused_at", Timestamp),  # When an operator paused it; other lanes continue.
     nullable("paused_by", sa.Text),
     nullable("pause_reason", sa.Text),

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from lanes.relays import outbox
-from lanes.relays.backpressure import READ_LIMIT
+from lanes.relays.outbox import READ_LIMIT
 from runlane.bridge.bus import outbox as bus_outbox
 from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.bridge.events import BusEvent

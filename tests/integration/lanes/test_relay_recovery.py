@@ -5,7 +5,6 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from runlane.bridge.bus.queries import count_unpublished
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
@@ -161,49 +160,6 @@ async def test_stream_older_than_the_outbox_is_recreated(
         await wait_for_stream_end(redis, 50)
 
     assert await sequences(redis) == list(range(31, 51))
-
-
-async def test_the_relay_waits_for_the_slowest_live_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
-) -> None:
-    await set_checkpoint(pool, 0)
-    await produce(pool, [created(workspace_id) for _ in range(300)])
-
-    async def are_waiting() -> bool:
-        async with pool.acquire() as conn:
-            return await count_unpublished(conn) == 220
-
-    async with running(relay(settings, cap=100)):
-        await until(are_waiting)
-        await wait_for_stream_end(redis, 80)
-        await set_checkpoint(pool, 15)
-        await wait_for_stream_end(redis, 95)
-        await set_checkpoint(pool, 300)
-        await wait_for_stream_end(redis, 300)
-
-
-async def test_relay_does_not_wait_for_a_dead_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
-) -> None:
-    await set_checkpoint(pool, 0, seconds_ago=11 * 60)
-    await set_checkpoint(pool, 200, lane="other")
-    await produce(pool, [created(workspace_id) for _ in range(300)])
-
-    async with running(relay(settings, cap=100)):
-        await wait_for_stream_end(redis, 280)
-
-
-async def test_lane_behind_the_start_of_the_stream_does_not_block_the_relay(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
-) -> None:
-    """Such a lane catches up from the outbox at its own pace."""
-    await set_checkpoint(pool, 0, seconds_ago=11 * 60)
-    await produce(pool, [created(workspace_id) for _ in range(300)])
-    async with running(relay(settings, cap=100)):
-        await wait_for_stream_end(redis, 300)
-        await set_checkpoint(pool, 10)
-        await produce(pool, [created(workspace_id) for _ in range(50)])
-        await wait_for_stream_end(redis, 350)
 
 
 async def test_refill_ignores_a_lane_beyond_the_lag_limit(

@@ -77,9 +77,7 @@ class OutboxModel:
     def snapshot(self) -> None:
         oldest = min(self.drawn, default=self.next_transaction)
         has_more = any(i > self.watermark.last_id for i in self.waiting)
-        self.watermark.observe_snapshot(
-            BusSnapshot(0, None, None, None, has_more, oldest, self.next_transaction)
-        )
+        self.watermark.observe_snapshot(BusSnapshot(0, None, has_more, oldest, self.next_transaction))
 
     def sequence(self, limit: int) -> None:
         window, selected = select_round_robin(

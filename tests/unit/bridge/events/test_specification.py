@@ -6,7 +6,7 @@ import pytest
 
 from lanes.consumer import base, unordered
 from runlane.bridge.bus import stream
-from runlane.bridge.bus.outbox import LANE_DEAD_AFTER
+from runlane.bridge.bus.checkpoints import LANE_DEAD_AFTER
 from runlane.bridge.events import SUBSCRIPTIONS, Lane, find_leaf
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
