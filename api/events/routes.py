@@ -1,11 +1,11 @@
 """Routes for events, lanes and dead letters."""
 
 from typing import Annotated
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from fastapi import Path, Query
 
-from api.dependencies import PlatformAdmin, ReadEvents, WriteEvents
+from api.dependencies import IdempotencyKey, PlatformAdmin, ReadEvents, WriteEvents, idempotent_request
 from api.events.schemas import (
     BusStatus,
     DeadLetter,
@@ -13,11 +13,13 @@ from api.events.schemas import (
     DeadLetterSelection,
     DeadLettersQuery,
     DeadLetterSummary,
+    EmittedEvent,
     Event,
     EventPage,
     EventsQuery,
     LaneChanged,
     LaneName,
+    NewEvent,
     PlatformEventsQuery,
     UnroutableEntry,
 )
@@ -26,9 +28,13 @@ from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.bridge.bus import checkpoints, dead_letters
 from runlane.bridge.bus import queries as bus_queries
-from runlane.core.errors import NotFound
+from runlane.bridge.events.payloads.work import ApplicationEmitted
+from runlane.core import names
+from runlane.core.errors import Conflict, NotFound
+from runlane.db.idempotency import StoredResponse, run_once
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.event_filters import search_events
+from runlane.work import application_events
 
 router = create_router("events")
 
@@ -40,6 +46,28 @@ async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]
     """List events, newest first. Events are kept for 7 days, or longer if they belong to the audit log."""
     page = await search_events(access.conn, access.workspace_id, query.filter, query.search, query.page)
     return EventPage.model_validate(page)
+
+
+@router.post("/events", status_code=202, responses=problems(Conflict))
+async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = None) -> EmittedEvent:
+    """Publish an application's own event, of type `application.emitted`.
+
+    It starts the tasks and definitions that subscribe to `emitted:NAME`. Tasks get `data` unchanged, and all
+    other readers get it without credentials.
+    """
+
+    async def publish() -> StoredResponse:
+        subject, payload = (
+            names.application_subject(uuid4()),
+            ApplicationEmitted(name=body.name, data=body.data),
+        )
+        (event_id,) = await application_events.publish(
+            access.conn, access.workspace_id, subject, [payload], access.actor
+        )
+        return StoredResponse(202, {"id": str(event_id)})
+
+    stored = await run_once(access.conn, idempotent_request(access, "POST /v1/events", key, body), publish)
+    return EmittedEvent.model_validate(stored.response)
 
 
 @router.get("/events/{sequence}", responses=problems(NotFound))

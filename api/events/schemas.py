@@ -4,16 +4,44 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from api.dependencies import PageQuery
-from api.schemas import EventFilterParams, ReasonRequest, ResponseModel, Timestamp
+from api.schemas import EventFilterParams, JsonObject, ReasonRequest, RequestModel, ResponseModel, Timestamp
 from runlane.bridge.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
 from runlane.bridge.bus.queries import EventSearch
+from runlane.db.connection import encode_json
+from runlane_sdk.effects import EVENT_NAME, MAX_EVENT_BYTES
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]
 Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
+
+
+class NewEvent(RequestModel):
+    """An application's own event."""
+
+    opaque_key = "data"
+
+    name: str = Field(
+        pattern=EVENT_NAME, description="Subscribers select it as `emitted:NAME`.", examples=["invoice.paid"]
+    )
+    data: JsonObject = Field(default_factory=dict, description="16 KiB of JSON at most.")
+
+    @field_validator("data")
+    @classmethod
+    def _check_size(cls, data: dict[str, object]) -> dict[str, object]:
+        if (size := len(encode_json(data).encode())) > MAX_EVENT_BYTES:
+            raise ValueError(
+                f"The data has {size} bytes, but the limit is {MAX_EVENT_BYTES}. Send IDs instead."
+            )
+        return data
+
+
+class EmittedEvent(ResponseModel):
+    """An event that has been stored and will be delivered."""
+
+    id: UUID
 
 
 class DeadLettersQuery(PageQuery):

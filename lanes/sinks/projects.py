@@ -1,4 +1,4 @@
-"""The lane that updates which assets belong to each project, and the marks of assets."""
+"""The lane that updates the projects and marks of assets, and queues triggered runs."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -12,8 +12,11 @@ from runlane.inventory.projects import membership
 from runlane.inventory.projects.membership import AffectedAsset
 from runlane.inventory.projects.model import RuleKind
 from runlane.inventory.sources import marks
+from runlane.inventory.trigger_queue import queue_application_triggers
+from runlane_sdk.kinds import EMITTED_PREFIX
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
+_EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
 _ASSET_EVENTS: Final = frozenset(
     {
@@ -50,10 +53,10 @@ class ProjectsSink(Sink):
     lane = Lane.PROJECTS
 
     def accepts(self, event_type: str) -> bool:
-        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
+        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS or event_type == _EMITTED
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Recompute the projects and marks of the assets named in these events. Idempotent."""
+        """Recompute the projects and marks of the assets named in these events, and queue triggers."""
         grouped: dict[UUID, list[Envelope]] = defaultdict(list)
         for event in events:
             grouped[event.envelope.workspace_id].append(event.envelope)
@@ -64,6 +67,8 @@ class ProjectsSink(Sink):
 async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelope]) -> None:
     if changes := [_to_asset_change(event) for event in events if event.type in _ASSET_EVENTS]:
         await membership.apply_asset_changes(conn, workspace_id, changes)
+    if emitted := {f"{EMITTED_PREFIX}{event.data['name']}" for event in events if event.type == _EMITTED}:
+        await queue_application_triggers(conn, workspace_id, emitted)
     bulk_events = [event for event in events if event.type in _BULK_EVENTS]
     if bulk_events:
         project_ids = [

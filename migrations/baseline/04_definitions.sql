@@ -105,7 +105,7 @@ CREATE TABLE pending_triggers (
   event text NOT NULL,
   rule smallint NOT NULL,
   run_id uuid,
-  target_id uuid NOT NULL,
+  target_id uuid,
   host text,
   project_id uuid,
   queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -116,6 +116,7 @@ CREATE TABLE pending_triggers (
 COMMENT ON TABLE pending_triggers IS 'A debounced event about a target, deleted when the run it triggers starts.';
 COMMENT ON COLUMN pending_triggers.rule IS 'Index of the matching `on` entry in the definition.';
 COMMENT ON COLUMN pending_triggers.run_id IS 'The run that caused the event; NULL for a user action.';
+COMMENT ON COLUMN pending_triggers.target_id IS 'NULL for an application''s event: the run scans the trigger''s scope.';
 COMMENT ON COLUMN pending_triggers.project_id IS 'Project of the run to start, if any.';
 CREATE INDEX pending_triggers_project ON pending_triggers (definition_id, hops, project_id)
   WHERE project_id IS NOT NULL;

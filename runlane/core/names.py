@@ -212,6 +212,7 @@ def _subject_builder(prefix: str) -> Callable[[UUID | str], str]:
 # CloudEvents subjects: `job_subject(job_id)` returns "job/<id>".
 member_subject: Final = _subject_builder("member/")
 api_key_subject: Final = _subject_builder("api_key/")
+application_subject: Final = _subject_builder("application/")
 asset_subject: Final = _subject_builder("asset/")
 blackout_subject: Final = _subject_builder("blackout/")
 connector_subject: Final = _subject_builder("connector/")

@@ -1,10 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The queue of events that will trigger a run of a saved scan definition. `automation.triggers` consumes it.
 
-Events are queued in the transaction that emits them, with plain inserts that never block each other.
+Events are queued in the transaction that emits them, with plain inserts that never block each other. Those of
+projects and applications are queued by the projects lane.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
@@ -96,6 +97,14 @@ LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $1 AND x.target_id = r.targ
 WHERE r.run_id = $1 AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """
 
+_QUEUE_APPLICATION_EVENTS: Final = f"""
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule)
+SELECT d.workspace_id, d.id, 1, e.event, o.rule
+FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+JOIN unnest($2::text[]) AS e (event) ON {TRIGGER_TYPES_SQL} ? e.event
+WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class DiscoverySource:
@@ -141,6 +150,11 @@ async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None
     The event is queued once for each whole target and each single host of the ended run.
     """
     await conn.execute(_QUEUE_RUN_END, run_id, event)
+
+
+async def queue_application_triggers(conn: Connection, workspace_id: UUID, events: Collection[str]) -> None:
+    """Queue an application's events, given as `emitted:NAME`, for the definitions that they trigger."""
+    await conn.execute(_QUEUE_APPLICATION_EVENTS, workspace_id, list(events))
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:

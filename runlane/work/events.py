@@ -12,28 +12,17 @@ from runlane.bridge.events.leaf import PayloadT
 from runlane.bridge.events.payloads.work import (
     WorkItemCancelled,
     WorkItemDone,
-    WorkItemEmitted,
     WorkItemFailed,
     WorkItemReleased,
     WorkItemRetried,
 )
 from runlane.core import names
 from runlane.db.connection import Record
-from runlane.work.model import ClaimedItem
 
 
 def item_done(row: Record, *, is_late: bool) -> Envelope:
     payload = WorkItemDone(**_identify(row), is_late=is_late)
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
-
-
-def item_emitted(item: ClaimedItem, index: int, payload: WorkItemEmitted) -> Envelope:
-    """Build the `work_item.emitted` event, which carries the name and data that a handler passed to `emit`.
-
-    `index` is the event's position among those that the handler emitted.
-    """
-    leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
-    return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
 
 
 def item_failed(row: Record, reason: str, error_code: str, error_type: str | None = None) -> Envelope:

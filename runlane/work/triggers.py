@@ -7,14 +7,14 @@ worker. A missed event would be lost, so a subscription lasts until its version 
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 import structlog
-from sqlalchemy import Text, select
+from sqlalchemy import Select, Text, select
 
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope
 from runlane.bridge.events.catalog import LEAVES
@@ -38,7 +38,7 @@ log = structlog.get_logger(__name__)
 _LOOK_BACK: Final = (timedelta(minutes=1), timedelta(hours=1), timedelta(days=1), timedelta(days=366))
 """Growing periods in which to search for a schedule's latest time."""
 
-_EMITTED: Final = EVENT_CATALOG.work_item.emitted.name
+_EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
 # One row per version, in the order of `runlane.work.registry.CURRENT_FIRST`.
 _TRIGGERS: Final = """
@@ -125,12 +125,6 @@ def from_bus(events: Sequence[BusEvent]) -> list[TaskEvent]:
     ]
 
 
-def from_handler(envelope: Envelope, time: datetime, original: Mapping[str, object]) -> TaskEvent:
-    """Restore the `original` payload, from before redaction, of a `work_item.emitted` event."""
-    envelope = envelope._replace(data=dict(original))
-    return TaskEvent(envelope, time, EventFacts.of(envelope))
-
-
 async def match_events(
     conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None
 ) -> list[tuple[TaskEvent, KindSpec]]:
@@ -148,7 +142,8 @@ async def match_events(
             for e in events
             if e.time >= since and any(matches_types(f.types, e.facts.patterns) for f in filters)
         ]
-        allowed = await find_workspaces(conn, kind, kind.workspace or "*") if found else []
+        # No warning, because the API's role cannot see a task's workspace unless it is the caller's.
+        allowed = await query.fetch_values(conn, _select_workspaces(kind.workspace or "*")) if found else []
         for workspace_id in {event.facts.workspace_id for event in found}.intersection(allowed):
             own = [event for event in found if event.facts.workspace_id == workspace_id]
             if locate:
@@ -207,10 +202,14 @@ def _find_latest_time(kind: KindSpec, since: datetime, now: datetime) -> datetim
 
 async def find_workspaces(conn: Connection, kind: AnyKind, wanted: str | None) -> list[UUID]:
     """Return all workspaces for `*`. Otherwise return the oldest, among those with a given name or id."""
+    if not (found := await query.fetch_values(conn, _select_workspaces(wanted))):
+        log.warning("work_workspace_not_found", kind=kind.name, workspace=wanted)
+    return found
+
+
+def _select_workspaces(wanted: str | None) -> Select[Any]:
     row = workspaces.c
     statement = select(row.id).where(row.deleted_at.is_(None)).order_by(row.created_at)
     if wanted not in (None, "*"):
         statement = statement.where((row.name == wanted) | (row.id.cast(Text) == wanted))
-    if not (found := await query.fetch_values(conn, statement if wanted == "*" else statement.limit(1))):
-        log.warning("work_workspace_not_found", kind=kind.name, workspace=wanted)
-    return found
+    return statement if wanted == "*" else statement.limit(1)

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from pydantic import ValidationError
 
-from runlane_sdk.effects import Codec, FollowUp, Function, ReleaseKey, to_json
+from runlane_sdk.effects import Codec, FollowUp, Function, ReleaseKey, encode_event, to_json
 from runlane_sdk.errors import (
     ApiError,
     Error,
@@ -321,6 +321,20 @@ class Client(RestClient):
 
     def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:
         return map(Finding.model_validate, self.items("/v1/findings", _query(filters), limit))
+
+    def emit(self, name: str, data: Mapping[str, object] | None = None, *, key: str | None = None) -> UUID:
+        """Publish an event that starts the tasks and definitions with `on="emitted:NAME"`, and return its id.
+
+        A call that repeats a `key` within 24 hours publishes nothing. In a task, use the context's `emit`.
+
+        Raises:
+            InvalidInput: `work.event` if the name is invalid, or `data` exceeds 16 KiB or would change.
+        """
+        body = {"name": name, "data": json.loads(encode_event(name, data or {}))}
+        headers = {} if key is None else {"Idempotency-Key": key}
+        return UUID(
+            str(self.request("POST", "/v1/events", json=body, headers=headers, idempotent=True)["id"])
+        )
 
     def events(
         self, event_filter: EventFilter | None = None, limit: int | None = None, **filters: object

@@ -159,6 +159,19 @@ class FollowUp:
     options: FollowUpOptions
 
 
+def encode_event(name: str, data: Mapping[str, object]) -> str:
+    """Return an event's data as JSON. Raise `InvalidInput` (`work.event`) if the event is not valid."""
+    if not re.fullmatch(EVENT_NAME, name):
+        raise InvalidInput(
+            f"The event name {name!r:.80} must start with a lower-case letter and have at most 64 "
+            "characters. Use only lower-case letters, digits, underscores and dots.",
+            code="work.event",
+        )
+    text = to_json(dict(data), "event", MAX_EVENT_BYTES)
+    require_unchanged(data, json.loads(as_stored(text)), "event")
+    return text
+
+
 @dataclass(slots=True)
 class AttemptEffects:
     """A buffer for the usage counters, new work items, database writes and events of one handler run.
@@ -251,19 +264,11 @@ class AttemptEffects:
 
         Raises `InvalidInput` (`work.event`) if the event is invalid, exceeds a limit or would arrive changed.
         """
-        if not re.fullmatch(EVENT_NAME, name):
-            raise InvalidInput(
-                f"The event name {name!r:.80} must start with a lower-case letter and have at most 64 "
-                "characters. Use only lower-case letters, digits, underscores and dots.",
-                code="work.event",
-            )
         if len(self.events) >= MAX_EVENTS:
             raise InvalidInput(
                 f"A task can emit at most {MAX_EVENTS} events in one attempt.", code="work.event"
             )
-        text = to_json(dict(data), "event", MAX_EVENT_BYTES)
-        require_unchanged(data, json.loads(as_stored(text)), "event")
-        self.events.append((name, text))
+        self.events.append((name, encode_event(name, data)))
 
     def _follow_up_errors(
         self, size: int, after: Sequence[FollowUp | UUID], options: FollowUpOptions

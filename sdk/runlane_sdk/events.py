@@ -7,6 +7,13 @@ from uuid import UUID
 from runlane_sdk.models import EventPayload
 
 
+class ApplicationEmitted(EventPayload):
+    name: str
+    data: Any
+    item_id: UUID | None = None
+    kind: str | None = None
+
+
 class AssetCertificateExpired(EventPayload):
     service_id: UUID
     asset_id: UUID
@@ -442,14 +449,6 @@ class WorkItemCancelled(EventPayload):
     kind: str
     attempt: int
     reason: str | None = None
-
-
-class WorkItemEmitted(EventPayload):
-    item_id: UUID
-    kind: str
-    attempt: int
-    name: str
-    data: Any
 
 
 class WorkItemFailed(EventPayload):

@@ -129,7 +129,7 @@ class HandlerContext(Generic[PayloadT_co]):
             self._effects.commit(writer, args)
 
     def emit(self, name: str, data: Mapping[str, object] | None = None) -> None:
-        """Publish a `work_item.emitted` event with a name such as `invoice.sent` and JSON data.
+        """Publish an `application.emitted` event with a name such as `invoice.sent` and JSON data.
 
         Tasks with `on="emitted:invoice.sent"` receive the data as it is, and all other readers without its
         credentials. A value that JSON would change, such as a `datetime`, raises `InvalidInput`.

@@ -231,7 +231,7 @@ class _Scenario:
     async def _burst(self) -> None:
         async with receiver(lambda _: Reply()) as server:
             hook = {"kind": "webhook", "name": "burst", "config": {"url": f"http://127.0.0.1:{server.port}/"}}
-            await _post(self._hostile, "/v1/integrations", json=hook | {"types": ["work_item.emitted"]})
+            await _post(self._hostile, "/v1/integrations", json=hook | {"types": ["application.emitted"]})
             await _enqueue(self._hostile, [_emit_item(n, priority=1000) for n in range(BURST)])
 
             def count_events() -> int:

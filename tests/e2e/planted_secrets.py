@@ -32,7 +32,7 @@ WEBHOOK_SECRET: Final = "porcelain-badger"
 REASON_SECRET: Final = "Kp4wrongRoom8y"
 NAME_SECRET: Final = "Vb6oddName3w"
 
-EVENTS: Final = ("work_item.failed", "work_item.emitted", "workflow.run.completed")
+EVENTS: Final = ("work_item.failed", "application.emitted", "workflow.run.completed")
 
 
 def echo_headers(request: Received) -> Reply:

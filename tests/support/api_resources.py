@@ -87,6 +87,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/hosts/{host_id}/annotations": {"tags": ["mine"], "note": "mine"},
     "/v1/related-domains/accept": {"domains": ["related.test"]},
     "/v1/related-domains/reject": {"domains": ["unrelated.test"]},
+    "/v1/events": {"name": "invoice.paid", "data": {"id": 1}},
     "/v1/secrets/{name}": {"value": "long enough"},
     "/v1/work-items": {
         "items": [

@@ -66,7 +66,7 @@ TITLES: Final = {
     "project.trigger": "New hosts in project {name} triggered a run",
     "project.run": "Scan of project {name} {verb}",
     "project": "Project {name} {verb}",
-    "work_item.emitted": "Work item {kind} reported {name}",
+    "application.emitted": "An application reported {name}",
     "work_item": "Work item {kind} {verb}",
     "integration.test": "Runlane can send messages to {name}",
     "integration.delivery": "Delivery to {name} {verb}",

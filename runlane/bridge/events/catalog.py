@@ -45,6 +45,7 @@ class _Catalog(Branch):
     project: Final = automation.ProjectEvents()
     statistic: Final = automation.StatisticEvents()
     work_item: Final = work.WorkItemEvents()
+    application: Final = work.ApplicationEvents()
     advisory: Final = knowledge.AdvisoryEvents()
     notification: Final = delivery.NotificationEvents()
     integration: Final = delivery.IntegrationEvents()

@@ -1,7 +1,7 @@
 """The grammar, validation and matching of event filters.
 
-An entry of `types` is an event type, a prefix followed by `.*`, or `emitted:NAME` for the `work_item.emitted`
-events with that name. `runlane.inventory.event_filters` adds the parts of a scope that need the database.
+An entry of `types` is an event type, a prefix followed by `.*`, or `emitted:NAME` for an application's events
+with that name. `runlane.inventory.event_filters` adds the parts of a scope that need the database.
 """
 
 import re
@@ -31,7 +31,7 @@ HOST_REFERENCES: Final = (
 )
 """The payload fields that say which hosts an event concerns. The first one that is set decides."""
 
-_EMITTED: Final = EVENT_CATALOG.work_item.emitted.name
+_EMITTED: Final = EVENT_CATALOG.application.emitted.name
 _TARGET_UPDATED: Final = EVENT_CATALOG.target.updated.name  # Only its subject names the target.
 _DOMAINS: Final = {
     "finding": "vulnerability",
@@ -103,7 +103,7 @@ def matches_types(types: Collection[str], patterns: Collection[str]) -> bool:
 
 def list_types(event_filter: EventFilter, available: Collection[str] = LEAVES) -> list[str]:
     """Return those of the `available` event types of which a filter can match some events."""
-    entries = [_EMITTED if _is_emitted(each) else each for each in event_filter.types]
+    entries = [_EMITTED if is_emitted(each) else each for each in event_filter.types]
     minimum = severities_from(Severity(event_filter.min_severity or Severity.NONE))
     return [
         name
@@ -163,7 +163,8 @@ def describe_type(entry: str) -> str:
     return text.replace("workflow.*", "run.*").replace("scan.*", "schedule.*").replace(".", " ")
 
 
-def _is_emitted(entry: str) -> bool:
+def is_emitted(entry: str) -> bool:
+    """Return whether an entry of `types` has the form `emitted:NAME`."""
     return entry.startswith(EMITTED_PREFIX) and bool(re.fullmatch(EVENT_NAME, entry[len(EMITTED_PREFIX) :]))
 
 

@@ -41,13 +41,13 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.PROJECTION: frozenset({"target", "asset", "vulnerability", "job", "scan", "workflow", "statistic"}),
     Lane.NOTIFICATIONS: frozenset(
         {"target", "asset", "vulnerability", "network", "job", "scan", "workflow", "project"}
-        | {"worker", "integration", "dead_letter", "work_item"}
+        | {"worker", "integration", "dead_letter", "work_item", "application"}
     ),
     Lane.INTEGRATIONS: frozenset(
         {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
-        | {"work_item"}
+        | {"work_item", "application"}
     ),
-    Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project"}),
+    Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project", "application"}),
 }
 """The event domains (first segment of the type) that each lane reads, or None for all of them.
 Source: event bridge specification, "Lanes".

@@ -65,7 +65,7 @@ pending_triggers = table(
     required("event", sa.Text),
     required("rule", sa.SmallInteger),  # Index of the matching `on` entry in the definition.
     nullable("run_id", sa.Uuid),  # The run that caused the event; NULL for a user action.
-    required("target_id", sa.Uuid),
+    nullable("target_id", sa.Uuid),  # Null for an application's event: the run scans the trigger's scope.
     nullable("host", sa.Text),  # Null if the event is about the whole target, or the trigger has no scope.
     nullable("project_id", sa.Uuid),  # Project of the run to start, if any.
     required("queued_at", Timestamp, default=NOW),

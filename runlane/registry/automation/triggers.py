@@ -23,10 +23,12 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import TargetSource
+from runlane.inventory.targets.selection import TargetSource, source_from_scope
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_TYPES_SQL
+from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
+from runlane_sdk.scope import Scope
 
 DEBOUNCE_S: Final = 30
 """The delay from the first event to the run. Events that arrive meanwhile join the same run."""
@@ -83,6 +85,7 @@ ON CONFLICT (request_id) DO NOTHING
 _DEQUEUE: Final = """
 DELETE FROM pending_triggers
 WHERE definition_id = $definition_id AND hops = $hops AND project_id IS NOT DISTINCT FROM $project_id::uuid
+  AND target_id IS NOT NULL
 RETURNING target_id, host, event, rule, project_id
 """
 
@@ -159,9 +162,25 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
         project_id=key.project_id,
         hops=key.hops,
         may_intrude=True,  # Saving an intrusive definition took the permission.
-        source=TargetSource(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE),
+        source=await _build_source(conn, key, definition),
     )
     return (await start_run(conn, request)).run_id
+
+
+async def _build_source(conn: Connection, key: _TriggerKey, definition: Definition) -> TargetSource:
+    """Select the hosts of the queued events. An application's event stands for its trigger's whole scope."""
+    row = pending_triggers.c
+    dequeue = delete(pending_triggers).filter_by(**key._asdict(), target_id=None).returning(row.event)
+    events = set(await query.fetch_values(conn, dequeue))
+    scopes = [trigger.scope for trigger in definition.on if events.intersection(trigger.types)]
+    if not scopes:
+        return TargetSource(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE)
+    union = {
+        kind: [entry for scope in scopes for entry in getattr(scope, kind)] for kind in Scope.model_fields
+    }
+    scoped = source_from_scope(Scope().model_copy(update=union))
+    sql = f"{_MATCHING_TARGETS} UNION {scoped.query}"
+    return TargetSource(sql, {**key._asdict(), **scoped.params}, cte=_DEQUEUE)
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
@@ -197,7 +216,7 @@ async def _discard(conn: Connection, key: _TriggerKey, reason: str | None) -> No
         name=definition.name,
         cause=rows[0]["event"],
         reason=reason,
-        targets=len({row["target_id"] for row in rows}),
+        targets=len({row["target_id"] for row in rows} - {None}),
         run_id=rows[0]["run_id"],
     )
     stopped = envelope(

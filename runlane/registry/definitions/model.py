@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Annotated, Final
+from typing import Annotated, Final, Self
 
 import orjson
 from pydantic import (
@@ -25,7 +25,8 @@ from pydantic import (
     model_validator,
 )
 
-from runlane.bridge.events.filters import check_filter, list_types
+from runlane.bridge.events import LEAVES
+from runlane.bridge.events.filters import check_filter, is_emitted, list_types
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
@@ -87,11 +88,20 @@ class Trigger(StrictModel):
         if types == [REQUEST]:
             return types
         event_filter = EventFilter(types=tuple(types), min_severity=info.data.get("min_severity"))
+        emitted = list(filter(is_emitted, types))
         try:
-            check_filter(event_filter, TRIGGER_EVENTS, "A trigger")
+            for entry in types:
+                single = event_filter.model_copy(update={"types": (entry,)})
+                check_filter(single, LEAVES if entry in emitted else TRIGGER_EVENTS, "A trigger")
         except Invalid as error:
             raise ValueError(error.detail) from None
-        return list_types(event_filter, TRIGGER_EVENTS)
+        return [*list_types(event_filter, TRIGGER_EVENTS), *emitted]
+
+    @model_validator(mode="after")
+    def _check_scope(self) -> Self:
+        for entry in filter(is_emitted, () if self.scope else self.types):
+            raise ValueError(f"Event {entry!r} concerns no host. Add a `scope` that says what to scan.")
+        return self
 
     def as_json(self) -> object:
         """Return this trigger as stored JSON: an object, or a string if it has nothing but one type."""

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import structlog
 
-from runlane.bridge.bus import outbox
-from runlane.bridge.events.payloads.work import WorkItemEmitted
+from runlane.bridge.events.payloads.work import ApplicationEmitted
+from runlane.core import names
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
-from runlane.work import events, triggers
+from runlane.work import application_events
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
@@ -115,17 +115,13 @@ class Committer:
 
 
 async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpec]) -> None:
-    """Publish a handler's events in redacted form, and give the subscribed tasks the original data."""
-    now, redacted, originals = await conn.fetchval("SELECT clock_timestamp()"), [], []
-    for index, spec in enumerate(specs):
-        data = parse_storable(spec.data, "event")
-        payload = WorkItemEmitted(
-            item_id=item.id, kind=item.kind, attempt=item.attempt, name=spec.name, data=data
+    payloads = [
+        ApplicationEmitted(
+            name=spec.name, data=parse_storable(spec.data, "event"), item_id=item.id, kind=item.kind
         )
-        redacted.append(events.item_emitted(item, index, payload))
-        originals.append(triggers.from_handler(redacted[-1], now, payload.model_dump(mode="json")))
-    await outbox.insert(conn, redacted)
-    await triggers.enqueue_for_events(conn, originals)
+        for spec in specs
+    ]
+    await application_events.publish(conn, item.workspace_id, names.work_item_subject(item.id), payloads)
 
 
 async def _run_statement(conn: Connection, sql: str, rows: Sequence[Sequence[object]]) -> None:

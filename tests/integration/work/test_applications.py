@@ -236,7 +236,7 @@ async def test_rows_events_follow_ups_and_result_commit_together(
     assert "Create each Statement when its module is imported" in injected["last_error"]
     (note,) = await runner.pool.fetch("SELECT * FROM notes")
     assert tuple(note) == ("a", runner.workspace_id, [ordinary_tasks.WRITTEN_AT], b"\xff", {"a": 1})
-    (event,) = await runner.pool.fetch("SELECT data FROM outbox WHERE type = 'work_item.emitted'")
+    (event,) = await runner.pool.fetch("SELECT data FROM outbox WHERE type = 'application.emitted'")
     assert (event["data"]["name"], event["data"]["data"]) == ("note.saved", {"text": "a"})
     assert await runner.pool.fetchval("SELECT count(*) FROM work_items WHERE kind LIKE '%.retain'") == 1
 

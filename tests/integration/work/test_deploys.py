@@ -281,13 +281,13 @@ async def test_moved_task_keeps_its_items_and_callers_under_its_former_name(
 
 
 EMITTER = """
-from runlane_sdk.events import WorkItemEmitted
+from runlane_sdk.events import ApplicationEmitted
 @task
 def pay(names: list[str], data: dict):
     for name in names:
         current_context().emit(name, data)
 @task(on={on!r})
-def ship(event: WorkItemEmitted): return [{version}, event.name, event.data]
+def ship(event: ApplicationEmitted): return [{version}, event.name, event.data]
 """
 
 

@@ -1,4 +1,4 @@
-"""Event types for work items."""
+"""Event types for work items and for an application's own events."""
 
 from typing import Final
 
@@ -17,6 +17,13 @@ class WorkItemEvents(Branch):
     retried: Final = transient("work_item.retried", work.WorkItemRetried, Severity.NONE, _EVENTS)
     released: Final = transient("work_item.released", work.WorkItemReleased, Severity.NONE, _EVENTS)
     cancelled: Final = transient("work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS)
+
+
+class ApplicationEvents(Branch):
     emitted: Final = transient(
-        "work_item.emitted", work.WorkItemEmitted, Severity.INFO, _EVENTS, outbound=True
+        "application.emitted",
+        work.ApplicationEmitted,
+        Severity.INFO,
+        "runlane.work.application_events",
+        outbound=True,
     )

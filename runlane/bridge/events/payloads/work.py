@@ -65,11 +65,13 @@ class WorkItemCancelled(WorkItemPayload):
     reason: Text | None
 
 
-class WorkItemEmitted(WorkItemPayload):
-    """A custom event that a user's code created while processing a work item.
+class ApplicationEmitted(Payload):
+    """An application's own event, with the `name` and `data` that it chose.
 
-    The user's code chooses `name` and `data`. The event is published when the work item completes.
+    If a task emitted it, `item_id` and `kind` identify the work item. They are null if it came from the API.
     """
 
     name: Text
     data: dict[str, object]
+    item_id: UUID | None = None
+    kind: Text | None = None

@@ -12,7 +12,7 @@ from runlane.alerts.integrations.replay import BackfillFilter, backfill
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
-from runlane.bridge.events.payloads.work import WorkItemDone, WorkItemEmitted
+from runlane.bridge.events.payloads.work import ApplicationEmitted, WorkItemDone
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool, open_pool
@@ -34,11 +34,9 @@ pytestmark = pytest.mark.integration
 
 
 def emitted(workspace_id: UUID, number: int, text: str = "") -> Envelope:
-    payload = WorkItemEmitted(
-        item_id=uuid4(), kind="bill", attempt=1, name="invoice.created", data={"n": number, "text": text}
-    )
-    subject = names.work_item_subject(payload.item_id)
-    return envelope(EVENT_CATALOG.work_item.emitted, payload, workspace_id=workspace_id, subject=subject)
+    payload = ApplicationEmitted(name="invoice.created", data={"n": number, "text": text})
+    subject = names.application_subject(uuid4())
+    return envelope(EVENT_CATALOG.application.emitted, payload, workspace_id=workspace_id, subject=subject)
 
 
 def burst(workspace_id: UUID, size: int) -> list[Envelope]:
@@ -64,7 +62,7 @@ async def consume(pool: Pool, events: Sequence[Envelope]) -> list[int]:
 
 async def test_webhook_receives_every_event_of_a_burst(delivery_harness: DeliveryHarness, pool: Pool) -> None:
     async with receiver(respond_with(200)) as server:
-        hook = await delivery_harness.add_webhook(server.url, events=["work_item.emitted"], is_ordered=True)
+        hook = await delivery_harness.add_webhook(server.url, events=["application.emitted"], is_ordered=True)
         chat = await delivery_harness.add_chat(UNREACHABLE_URL)
         await consume(pool, burst(delivery_harness.workspace_id, 230))
         while await delivery_harness.deliver(hook):

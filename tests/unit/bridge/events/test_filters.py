@@ -30,8 +30,8 @@ def test_event_without_a_severity_meets_no_minimum() -> None:
 def test_emitted_events_are_selected_by_name() -> None:
     wanted = EventFilter(types=("emitted:invoice.paid",))
 
-    assert matches(wanted, make_facts("work_item.emitted", name="invoice.paid"))
-    assert not matches(wanted, make_facts("work_item.emitted", name="invoice.sent"))
+    assert matches(wanted, make_facts("application.emitted", name="invoice.paid"))
+    assert not matches(wanted, make_facts("application.emitted", name="invoice.sent"))
     assert not matches(wanted, make_facts("project.created", name="invoice.paid"))
 
 

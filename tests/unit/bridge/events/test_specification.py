@@ -35,13 +35,13 @@ LANES = {
     Lane.PROJECTION: ("inventory jobs workflows statistics", {"target", "scan"}),
     Lane.NOTIFICATIONS: (
         "inventory jobs workflows workers integrations",
-        {"target", "network", "scan", "project", "dead_letter", "work_item"},
+        {"target", "network", "scan", "project", "dead_letter", "work_item", "application"},
     ),
     Lane.INTEGRATIONS: (
         "inventory jobs workflows integrations",
-        {"target", "scan", "project", "work_item"},
+        {"target", "scan", "project", "work_item", "application"},
     ),
-    Lane.PROJECTS: ("assets projects vulnerabilities", {"target"}),
+    Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "application"}),
 }
 """For each lane, the specified domains and the additional ones that Runlane subscribes to."""
 
