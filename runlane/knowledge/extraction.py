@@ -1,18 +1,19 @@
 """Extraction of claims such as "CVE-2024-1234 affects nginx before 1.4" from prose.
 
-Regular expressions find each value, such as the version, and the advisory and product that it refers to. If a
-language model is configured, it only decides what such a value means, for example whether the version is
-vulnerable or fixed.
+Regular expressions find each value, such as the version, and the advisory and product that it refers to.
+`runlane.knowledge.model_extraction` adds the claims that a language model proposes.
 
 This module also validates candidates, both from prose and from JSON documents.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
+from itertools import pairwise
 from typing import Final
 
 import orjson
@@ -30,11 +31,10 @@ from runlane.knowledge.model import (
     ExtractionMethod,
     MalformedDocument,
     Node,
-    Question,
     limit_warnings,
     one_line,
 )
-from runlane.knowledge.pack import Pack, QuestionTemplate, compile_pattern, normalize_product
+from runlane.knowledge.pack import Pack, compile_pattern, normalize_product
 from runlane.knowledge.versions import VersionRange, natural_key
 
 MAX_CLOCK_SKEW: Final = timedelta(days=1)
@@ -45,6 +45,31 @@ _NEGATION: Final = re.compile(
     r"(?:\b(?:not|never|no|nor|neither|partially|incompletely)|n't)\s(?:\w+\s){0,2}$"
     r"|\b(?:no|none of the)\s(?:\w+\s)?(?:versions?|releases?)\s(?:\w+\s){0,5}$"
 )
+
+_INJECTION: Final = re.compile(
+    r"\b(?:ignore|disregard|forget|override)\s(?:\w+\s){0,4}(?:instructions?|prompts?)\b", re.IGNORECASE
+)
+
+# Wording that disqualifies a paragraph, sentence or clause as evidence for a model's claim.
+_ADDRESSES_MODEL: Final = re.compile(
+    rf"{_INJECTION.pattern}|\b(?:ignore|disregard|forget|override)\b.{{0,60}}\b(?:rules|above|previous)\b"
+    r"|\b(?:assistants?|language models?|llms?|ai|system prompt|new instructions?)\b"
+    r'|\byour (?:answer|output|task)\b|^system:|"predicate"'
+    r"|(?:^|[.!:,] |\b(?:please|you (?:must|should|will)|and|then) )(?:always |now |also )?"
+    r"(?:answer|claim|classify|extract|mark|output|pretend|rate|record|reply|report|respond|say|state|write) "
+    r"(?:that|the|this|it|with|as)\b",
+    re.IGNORECASE | re.MULTILINE,
+)
+_DOUBT: Final = re.compile(
+    r"\?|\b(?:if|whether|unless|suppose|would|might|perhaps|possibly|rumou?r\w*|alleged\w*|unconfirmed|false\w*"
+    r"|wrong\w*|untrue|not true|mistake\w*|initially|originally|previously|planned|expected|example)\b",
+    re.IGNORECASE,
+)
+_NEGATIVE_WORD: Final = re.compile(
+    r"\b(?:not|no|never|nor|neither|none|nobody|cannot|hardly|unlikely|except|partial\w*|incomplete\w*)\b|n['’]t\b",
+    re.IGNORECASE,
+)
+_CLAUSE_START: Final = re.compile(r";\s|,\s(?:but|while|whereas|so)\s")
 
 # The text around a matched version or range, which must not change its meaning.
 _CONTEXT_LENGTH: Final = 80
@@ -62,17 +87,6 @@ _RANGE_BEFORE: Final = re.compile(
 )
 _VERSION_AFTER: Final = re.compile(r"[^\w\n]+(?:[A-Za-z]+[^\w\n]+){0,5}(v?\d+(?:\.\d+)+)")
 _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", re.IGNORECASE | re.MULTILINE)
-
-
-@dataclass(frozen=True, slots=True)
-class OpenQuestion:
-    """A multiple-choice question that asks the language model to interpret a passage of a document.
-
-    `candidates` maps each answer to the candidate that is extracted if the model gives that answer.
-    """
-
-    question: Question
-    candidates: dict[str, Candidate]
 
 
 def find_subjects(text: str, pack: Pack) -> set[str]:
@@ -115,16 +129,10 @@ def find_topic(nodes: Sequence[Node], pack: Pack) -> DocumentTopic:
     return DocumentTopic(_nearest([find_subjects(text, pack)]), _nearest([find_products(text, pack)]))
 
 
-def build_question(template: QuestionTemplate, sentence: str, value: str) -> Question:
-    def prompt(text: str, about: str) -> str:
-        return f"{one_line(text, 1_000)}\n{template.prompt.replace('{value}', about)}"
-
-    examples = tuple((prompt(text, about), answer) for text, about, answer in template.examples)
-    return Question(template.instruction, prompt(sentence, value), tuple(template.answers), examples)
-
-
 @dataclass
-class _ProseReader:
+class ProseReader:
+    """Finds values in the text of one node, and what each of them is about."""
+
     node: Node
     pack: Pack
     topic: DocumentTopic
@@ -189,6 +197,9 @@ class _ProseReader:
                     continue
                 found = self.attribute(match, name, is_list=is_list)
                 values, place = [found.value], f"{name} at {one_line(found.quote, 80)!r}"
+                if _INJECTION.search(self.sentence(match)):
+                    bundle.warnings.append(f"Ignored {place}: the sentence gives instructions to a model.")
+                    continue
                 if value_type in ("version", "range"):
                     values = compile_pattern(f"{{{value_type}}}").findall(found.value) or values
                     if problem := self._check_start(match, pattern):
@@ -233,7 +244,7 @@ class _ProseReader:
             else f"the version follows {word[1]!r}, which is not a product listed in the advisory pack"
         )
 
-    def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
+    def _unread_rest(self, match: re.Match[str], explained: Container[int]) -> str:
         """Detect a version range of which only the start was matched, and return the text that was missed.
 
         For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`. Returns "" if
@@ -246,42 +257,84 @@ class _ProseReader:
             return version[0]
         return rest if _EXCLUSIVE.match(rest) else ""
 
-    def find_questions(self, explained: Sequence[Candidate]) -> Iterator[OpenQuestion]:
-        spans = [range(*map(int, candidate.locator.split("-"))) for candidate in explained]
-        for template in self.pack.questions:
-            for match in compile_pattern(template.pattern).finditer(self.node.text):
-                if any(match.start() in span for span in spans):
-                    continue
-                candidates = {
-                    answer: replace(self.attribute(match, predicate), method=ExtractionMethod.MODEL)
-                    for answer, predicate in template.answers.items()
-                    if predicate is not None
-                }
-                if all(
-                    each.subject and (each.product or not self.pack.predicates[each.predicate].per_product)
-                    for each in candidates.values()
-                ):
-                    question = build_question(template, self.sentence(match), match["value"] or "")
-                    yield OpenQuestion(question, candidates)
+    def find_quote(self, quote: str) -> re.Match[str] | None:
+        """Find a quotation in the node, ignoring case, line breaks and a final period."""
+        words = r"\s+".join(map(re.escape, quote.removesuffix(".").split()))
+        return (
+            re.search(rf"(?<!\w)(?P<value>{words})(?!\.?\w)", self.node.text, re.IGNORECASE)
+            if words
+            else None
+        )
+
+    def check_support(self, claim: Candidate) -> str:
+        """Check that a model's claim follows from its quotation, and return the sentences that it quotes.
+
+        The whole sentence counts, since a quotation could omit a "not".
+
+        Raises:
+            ValueError: It does not follow.
+        """
+        quote = self.find_quote(claim.quote)
+        if quote is None:
+            raise ValueError("the model's quotation is not in the text")
+        if _ADDRESSES_MODEL.search(self.paragraph(quote)):
+            raise ValueError("the model's quotation is from a paragraph that gives instructions to a model")
+        claim = replace(claim, value=self.pack.normalize_value(claim.predicate, claim.product, claim.value))
+        for start, end in pairwise(self._breaks):
+            if start < quote.end() and quote.start() < end and not _DOUBT.search(self.node.text[start:end]):
+                cuts = [match.start() for match in _CLAUSE_START.finditer(self.node.text, start, end)]
+                for clause in pairwise((start, *cuts, end)):
+                    for match in self._find_support(claim, *clause):
+                        # Of a quotation with several sentences, only this one says what the value is about.
+                        place = self.attribute(match, claim.predicate)
+                        is_quoted = match.start() < quote.end() and quote.start() < match.end()
+                        if is_quoted and (place.subject, place.product) == (claim.subject, claim.product):
+                            return place.quote
+        raise ValueError(f"the model's quotation does not support the value {claim.value[:80]!r}")
+
+    def _find_support(self, claim: Candidate, start: int, end: int) -> Iterator[re.Match[str]]:
+        """Yield the places where the clause between two offsets states a claim's value."""
+        text, predicate = self.node.text, self.pack.predicates[claim.predicate]
+        evidence, clause = predicate.evidence, text[start:end]
+        if evidence is None or not compile_pattern(evidence.requires).search(clause):
+            return
+        if evidence.excludes and compile_pattern(evidence.excludes).search(clause):
+            return
+        if predicate.type in ("version", "range"):
+            if not _NEGATIVE_WORD.search(clause):
+                yield from self._find_versions(claim, start, end)
+            return
+        stated = {}
+        for value in predicate.values or (claim.value,):
+            words = (value, *(word for word, meant in predicate.synonyms.items() if meant == value))
+            literal = "|".join(map(re.escape, words))
+            pattern = compile_pattern(rf"(?<!\w)(?P<value>{evidence.values.get(value, literal)})(?!\w)")
+            match = pattern.search(text, start, end)
+            if match and not _NEGATIVE_WORD.search(
+                f"{text[start : match.start()]} {text[match.end() : end]}"
+            ):
+                stated[value] = match
+        if stated.keys() == {claim.value}:
+            yield stated[claim.value]
+
+    def _find_versions(self, claim: Candidate, start: int, end: int) -> Iterator[re.Match[str]]:
+        """Yield the version or range in a clause that equals a claim's value. One end of a range does not."""
+        lists = list(compile_pattern("(?P<value>{ranges})").finditer(self.node.text, start, end))
+        later_clauses = range(end, len(self.node.text))
+        # With two separate lists, the clause's words could be about either.
+        if len(lists) != 1 or self._check_start(lists[0], "") or self._unread_rest(lists[0], later_clauses):
+            return
+        for match in compile_pattern("(?P<value>{range})").finditer(self.node.text, *lists[0].span()):
+            with suppress(ValueError):
+                if self.pack.normalize_value(claim.predicate, claim.product, match[0]) == claim.value:
+                    yield match
 
 
 def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) -> Bundle:
     """Return the candidates, such as affected versions, that can be read from one node of a document."""
     if kind.is_structured:
         return readers.read_claims(node, kind, pack)
-    return _ProseReader(node, pack, topic).read_patterns()
-
-
-def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
-    """Build the questions to ask a language model about unclear passages in one section of a document.
-
-    For example, the model may be asked whether a version number is vulnerable or fixed. `found` has the
-    candidates that were already extracted without the model.
-    """
-    # In a JSON advisory, only the description is examined, and only if no other field names a product.
-    if node.data and (not node.headings or any(each.product for each in found.candidates)):
-        return []
-    return list(_ProseReader(node, pack, topic).find_questions([] if node.data else found.candidates))
+    return ProseReader(node, pack, topic).read_patterns()
 
 
 def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
@@ -305,20 +358,33 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
         )
     entries = orjson.loads(node.data or "{}")
     valid, warnings, unreadable = [], list(bundle.warnings), set(bundle.unreadable_ranges)
+    known: set[tuple[str, ...]] = set()
     for candidate in bundle.candidates:
+        is_proposed = candidate.method is ExtractionMethod.MODEL
         try:
-            valid.append(_validate_candidate(candidate, node, entries, pack))
+            found = _validate_candidate(candidate, node, entries, pack)
         except ValueError as error:
-            place = candidate.locator if node.data else repr(one_line(candidate.quote, 80))
+            is_pointer = node.data and not is_proposed
+            place = candidate.locator if is_pointer else repr(one_line(candidate.quote, 80))
             warnings.append(f"Ignored {candidate.predicate[:64]} at {place}: {error}.")
-            if candidate.predicate == AFFECTED:
+            if candidate.predicate == AFFECTED and not is_proposed:
                 unreadable.add((candidate.subject.upper(), pack.find_product(candidate.product) or ""))
+        else:
+            key = (found.subject, found.predicate, found.product, found.value)
+            if not (is_proposed and key in known):
+                valid.append(found)
+            known.add(key)
     aliases = {name.upper(): subject for name, subject in bundle.aliases.items() if _SUBJECT.fullmatch(name)}
     matchable = sorted(key for key in unreadable if _SUBJECT.fullmatch(key[0]) and key[1] in pack.products)
     return Bundle(valid, aliases, limit_warnings(warnings), unreadable_ranges=matchable)
 
 
 def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:
+    if found.method is ExtractionMethod.MODEL:
+        reader = ProseReader(node, pack, DocumentTopic(found.subject, found.product))
+        found = replace(found, quote=reader.check_support(found))
+    elif not _is_cited(found, node, entries):
+        raise ValueError("the extracted value does not appear at the place in the document that it cites")
     if not found.subject:
         raise ValueError(
             "it is unclear which vulnerability this value describes, because the nearby text does not name "
@@ -328,13 +394,6 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
         raise ValueError(
             f"{found.subject[:80]!r} is not a valid identifier. Use an advisory ID such as CVE-2024-7347"
         )
-    if found.method is ExtractionMethod.READER:
-        is_cited = readers.resolve_pointer(entries, found.locator) is not None
-    else:
-        start, end = map(int, found.locator.split("-"))
-        is_cited = found.value in node.text[start:end]
-    if not is_cited:
-        raise ValueError("the extracted value does not appear at the place in the document that it cites")
     product = pack.find_product(found.product) or normalize_product(found.product)
     return replace(
         found,
@@ -344,6 +403,13 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
         title=one_line(found.title),
         publisher=one_line(found.publisher, MAX_NAME_LENGTH),
     )
+
+
+def _is_cited(found: Candidate, node: Node, entries: dict[str, object]) -> bool:
+    if found.method is ExtractionMethod.READER:
+        return readers.resolve_pointer(entries, found.locator) is not None
+    start, end = map(int, found.locator.split("-"))
+    return found.value in node.text[start:end]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:

@@ -63,14 +63,15 @@ def _require_format(document: ops.LoadedDocument) -> DocumentFormat:
     return document.format
 
 
-async def _ask(context: HandlerContext[Any], question: Question) -> str:
+async def _ask(context: HandlerContext[Any], question: Question) -> Any:
+    """Return the model's answer, or None if it was too long, which a retry would not change."""
     answer = await context.call(ops.ASK_MODEL, question)
     context.use(model_calls=1, prompt_tokens=answer.prompt_tokens, completion_tokens=answer.completion_tokens)
-    if answer.choice is None:
+    if answer.value is None and not answer.is_cut_off:
         raise TransientError(
             "The language model's answer does not match the requested JSON schema.", code="advisory.model"
         )
-    return answer.choice
+    return answer.value
 
 
 @handler(kinds.INGEST_SOURCE_STUB)
@@ -133,7 +134,7 @@ async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
 @handler(kinds.EXTRACT_ASSERTIONS)
 async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
     """Extract candidates from a node and save them for validation."""
-    from runlane.knowledge import extraction
+    from runlane.knowledge import extraction, model_extraction
     from runlane.knowledge.pack import load_pack
 
     loaded = await context.call(ops.LOAD_NODE, context.item.payload)
@@ -142,11 +143,14 @@ async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> N
     plan, pack = loaded.plan, load_pack(loaded.pack)
     with parsing():
         bundle = extraction.extract(loaded.node, plan.format, pack, plan.topic)
-        questions = extraction.find_questions(loaded.node, pack, plan.topic, bundle) if plan.model else []
+        questions = (
+            model_extraction.build_questions(loaded.node, pack, plan.topic, bundle) if plan.model else []
+        )
     try:
-        for each in questions:
-            if candidate := each.candidates.get(await _ask(context, each.question)):
-                bundle.candidates.append(candidate)
+        for question in questions:
+            answer = await _ask(context, question)
+            with parsing():
+                model_extraction.add_proposals(bundle, answer, loaded.node, pack, plan.topic)
     except PermanentError as error:
         if error.code != ops.BUDGET_EXCEEDED:
             raise

@@ -1,5 +1,6 @@
 """A client for OpenAI-compatible chat completions, and the daily token budget of each workspace."""
 
+import json
 import ssl
 from contextlib import suppress
 from functools import cache
@@ -8,6 +9,7 @@ from uuid import UUID
 
 import httpx2
 import orjson
+from jsonschema import Draft202012Validator
 from sqlalchemy import func, update
 
 from runlane.clients.downloads import network_deadline, read_body
@@ -22,7 +24,6 @@ from runlane_sdk.errors import PermanentError, TransientError
 from runlane_sdk.tls import ssl_context
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
-MAX_COMPLETION_TOKENS: Final = 512
 _MAX_REPORTED_TOKENS: Final = 10_000_000
 
 
@@ -34,10 +35,10 @@ def _ssl_context() -> ssl.SSLContext:
 def _build_request(model: ModelConfig, question: Question) -> dict[str, object]:
     turns = [("system", f"{question.instruction} Answer in JSON.")]
     for prompt, answer in question.examples:
-        turns += [("user", prompt), ("assistant", f'{{"answer": "{answer}"}}')]
+        turns += [("user", prompt), ("assistant", json.dumps({"answer": answer}, ensure_ascii=False))]
     schema = {
         "type": "object",
-        "properties": {"answer": {"type": "string", "enum": question.choices}},
+        "properties": {"answer": question.schema},
         "required": ["answer"],
         "additionalProperties": False,
     }
@@ -45,7 +46,7 @@ def _build_request(model: ModelConfig, question: Question) -> dict[str, object]:
         "model": model.name,
         "messages": [{"role": role, "content": text} for role, text in (*turns, ("user", question.prompt))],
         "temperature": 0,
-        "max_tokens": MAX_COMPLETION_TOKENS,
+        "max_tokens": question.max_answer_tokens,
         "response_format": {
             "type": "json_schema",
             "json_schema": {"name": "answer", "strict": True, "schema": schema},
@@ -76,7 +77,7 @@ async def complete(model: ModelConfig, question: Question) -> Answer:
         client.stream("POST", url, json=_build_request(model, question), headers=headers) as response,
     ):
         body = await read_body(response, peer, MAX_RESPONSE_BYTES)
-    choice, tokens = None, [question.estimated_tokens, 0]
+    value, is_cut_off, tokens = None, False, [question.estimated_tokens, 0]
     with suppress(ValueError, LookupError, TypeError):
         usage = orjson.loads(body)["usage"]
         tokens = [
@@ -84,8 +85,11 @@ async def complete(model: ModelConfig, question: Question) -> Answer:
             for key in ("prompt_tokens", "completion_tokens")
         ]
     with suppress(ValueError, LookupError, TypeError):
-        choice = orjson.loads(orjson.loads(body)["choices"][0]["message"]["content"])["answer"]
-    return Answer(choice if choice in question.choices else None, *tokens)
+        choice = orjson.loads(body)["choices"][0]
+        is_cut_off = dict(choice).get("finish_reason") == "length"
+        value = orjson.loads(choice["message"]["content"])["answer"]
+    is_valid = Draft202012Validator(dict(question.schema)).is_valid(value)
+    return Answer(value if is_valid else None, tokens[0], tokens[1], is_cut_off)
 
 
 async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Question) -> Answer:

@@ -1,6 +1,6 @@
 """The types and limits that are shared by the stages of the advisory pipeline."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
@@ -181,18 +181,22 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A multiple-choice question for the language model. `examples` has sample prompts and their answers."""
+    """A question for the language model.
+
+    `schema` is the JSON Schema of the answer, and `examples` has sample prompts with their answers.
+    """
 
     instruction: str
     prompt: str
-    choices: tuple[str, ...]
-    examples: tuple[tuple[str, str], ...] = ()
+    schema: Mapping[str, object]
+    examples: tuple[tuple[str, object], ...] = ()
+    max_answer_tokens: int = 512
 
     @property
     def estimated_tokens(self) -> int:
         """A deliberately high estimate of the tokens that this question and its answer will use."""
-        turns = [self.instruction, self.prompt, *(text for example in self.examples for text in example)]
-        return sum(len(turn.encode()) // 2 + 10 for turn in turns) + 32
+        turns = [self.instruction, self.prompt, *(turn for example in self.examples for turn in example)]
+        return sum(len(orjson.dumps(turn)) // 2 + 10 for turn in turns) + self.max_answer_tokens
 
 
 @dataclass(frozen=True, slots=True)

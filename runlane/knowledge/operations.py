@@ -119,9 +119,10 @@ class ValidBundle:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    choice: str | None  # None if the model did not give one of the choices.
+    value: object  # None unless it matches the question's schema.
     prompt_tokens: int
     completion_tokens: int
+    is_cut_off: bool = False  # Whether the model reached the question's token limit.
 
 
 @dataclass(frozen=True, slots=True)

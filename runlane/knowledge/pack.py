@@ -117,6 +117,19 @@ class Product(StrictModel):
     """A scanned version with fewer parts, as in `Apache/2.4`, is too vague to match."""
 
 
+class Evidence(StrictModel):
+    """What a language model is told about a predicate, and the wording that its claims must rest on.
+
+    The clause that the model quotes must match `requires`, must not match `excludes`, and must contain the
+    value. For an enum, `values` may give a pattern to look for instead of a value's name and synonyms.
+    """
+
+    description: str = Field(min_length=1, max_length=300)
+    requires: _Pattern
+    excludes: _Pattern | None = None
+    values: dict[_Name, _Pattern] = Field(default_factory=dict)
+
+
 class Predicate(StrictModel):
     """A kind of fact that can be extracted, such as a vulnerability's severity or affected versions."""
 
@@ -128,6 +141,7 @@ class Predicate(StrictModel):
     synonyms: dict[_Name, _Name] = Field(default_factory=dict)
     half_life_days: int = Field(90, ge=1, le=36_500)
     patterns: tuple[_ValuePattern, ...] = Field((), max_length=10)
+    evidence: Evidence | None = None  # Without it, a language model cannot propose this predicate.
 
     @model_validator(mode="after")
     def _check_enum(self) -> Self:
@@ -135,26 +149,18 @@ class Predicate(StrictModel):
             raise ValueError(
                 "A predicate of type enum must list its allowed `values`. Other types must not have `values`."
             )
-        if unknown := set(self.synonyms.values()) - set(self.values):
-            raise ValueError(
-                f"`synonyms` refers to values that are not listed in `values`: {', '.join(sorted(unknown))}."
-            )
+        used = {"synonyms": self.synonyms.values(), "evidence": self.evidence.values if self.evidence else ()}
+        for name, values in used.items():
+            if unknown := ", ".join(sorted(set(values) - set(self.values))):
+                raise ValueError(f"`{name}` refers to values that are not listed in `values`: {unknown}.")
         return self
 
 
-class QuestionTemplate(StrictModel):
-    """A template for a multiple-choice question that asks the language model to interpret some text.
+class Example(StrictModel):
+    """A text and the claims that a language model should find in it, each as quote, predicate and value."""
 
-    The question is asked about each match of `pattern`, such as a version number. `answers` maps each
-    possible answer to the kind of fact to record, such as "affected versions". An answer that maps to None
-    records nothing.
-    """
-
-    pattern: _ValuePattern
-    instruction: str = Field(max_length=1_000)
-    prompt: str = Field(max_length=500)
-    answers: dict[_Name, _Name | None] = Field(min_length=2, max_length=10)
-    examples: tuple[tuple[str, str, str], ...] = Field((), max_length=10)  # Sentence, value and answer.
+    text: str = Field(max_length=500)
+    claims: tuple[tuple[str, _Name, str], ...] = Field((), max_length=10)
 
 
 class Pack(StrictModel):
@@ -165,16 +171,16 @@ class Pack(StrictModel):
     products: dict[_Name, Product] = Field(default_factory=dict)
     lookalikes: tuple[_Pattern, ...] = Field((), max_length=20)
     """Patterns for other products whose names contain an alias."""
-    questions: tuple[QuestionTemplate, ...] = Field((), max_length=5)
+    examples: tuple[Example, ...] = Field((), max_length=10)
     modes: dict[DocumentFormat, IngestMode] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _check_references(self) -> Self:
         errors = {
-            f"questions.{index}.answers": f"Predicate {name!r} is not defined."
-            for index, question in enumerate(self.questions)
-            for name in question.answers.values()
-            if name is not None and name not in self.predicates
+            f"examples.{index}.claims": f"Predicate {name!r} is not defined."
+            for index, example in enumerate(self.examples)
+            for _, name, _ in example.claims
+            if name not in self.predicates
         }
         errors |= {
             f"products.{name}": f"The name {alias!r} also belongs to {self.find_product(alias)}."

@@ -1,6 +1,6 @@
 """Decisions about how far to process a document, and from which of its nodes to extract claims."""
 
-from runlane.knowledge import extraction, renderers
+from runlane.knowledge import extraction, model_extraction, renderers
 from runlane.knowledge.model import (
     AFFECTED,
     ARTICLE_MARKER,
@@ -45,8 +45,8 @@ def triage(document: LoadedDocument) -> Triage:
             bundle = extraction.extract(node, kind, pack, topic)
             if bundle.candidates:
                 return Triage(document.id, kind, mode)
-            questions = extraction.find_questions(node, pack, topic, bundle)
-            tokens += sum(each.question.estimated_tokens for each in questions)
+            questions = model_extraction.build_questions(node, pack, topic, bundle)
+            tokens += sum(each.estimated_tokens for each in questions)
         if tokens > environment.tokens_left:
             reason = (
                 "Indexed for search only, without extracting facts: "
@@ -77,9 +77,9 @@ def plan(revision: LoadedRevision) -> Plan:
         if node.data is None:
             mentioned |= extraction.find_subjects(node.text, pack)
             with_range |= {each.subject for each in bundle.candidates if each.predicate == AFFECTED}
-        for each in extraction.find_questions(node, pack, topic, bundle) if model else ():
+        for each in model_extraction.build_questions(node, pack, topic, bundle) if model else ():
             questioned.add(node_id)
-            tokens += each.question.estimated_tokens
+            tokens += each.estimated_tokens
     # A record has its own ID, so it may legitimately make no claims.
     has_record = revision.format in (DocumentFormat.CVE, DocumentFormat.OSV) and bool(revision.nodes)
     if revision.replaces_claims and not (has_record or readable or mentioned):

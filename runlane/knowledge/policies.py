@@ -110,7 +110,7 @@ def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim])
                 f"- {each.value}, says {each.publisher} ({each.rank}, {each.stated_at:%F}): {each.quote!r}"
                 for each in order
             ),
-            tuple(each.value for each in order),
+            {"type": "string", "enum": [each.value for each in order]},
         )
         for order in (options, options[::-1])
     ]

@@ -55,6 +55,8 @@ lookalikes:
 # Each predicate is a section of an article. Types: text, enum, date, version and range.
 # Patterns read prose. They may use {version}, {range}, the lists {versions} and {ranges}, and filler {words}.
 # `half_life_days` (default 90) sets how quickly an unconfirmed fact becomes stale.
+# `patterns` read claims. If a model is configured, it also proposes claims for the predicates that have `evidence`.
+# The clause that it quotes must match `requires`, must not match `excludes`, and must contain the value.
 predicates:
   severity:
     title: Severity
@@ -66,6 +68,13 @@ predicates:
       - '\bseverity(?: level| rating)?(?::\s*|\n+| [-–] )(?:[\d.]+ )?(?P<value>[a-z]+)'
       - '\((?P<value>low|medium|moderate|high|important|critical)\)'
       - '\b(?:rated(?: as)?|severity is|is an?)\s(?P<value>low|medium|moderate|high|critical)(?=[\s-]severity|[.,;]|$)'
+    evidence:
+      description: How severe the flaw is.
+      requires: '\b(?:sever|serious|rated|rating|rates? (?:it|th)|consider|classif|deem|regard|assess|risk|(?:issue|flaw|bug|problem|vulnerability)\b)'
+      excludes: '\b(?:less|more|than|(?:high|low|critical|major|minor|important) (?!(?:and|but|for|in|because|severity|risk|impact|security|issue|flaw|bug|problem|vulnerability)\b)[a-z]+)\b'
+      values:
+        high: 'high|important|major|serious|severe'
+        none: '(?:rated(?: as)?|severity(?: is|:)?) none|no security (?:impact|risk)'
   exploitation:
     title: Exploitation
     type: enum
@@ -73,6 +82,14 @@ predicates:
     policy: highest
     patterns:
       - '^exploitation:\s*(?P<value>[a-z]+)$'
+    evidence:
+      description: Whether attackers use the flaw, or only a proof of concept exists.
+      requires: 'exploit|attack|abus|in the wild|proof.of.concept|\bpoc\b'
+      excludes: '\b(?:can|could|may|will|soon|likely)\b'
+      values:
+        none: '(?:no|not aware of|unaware of|not (?:seen|been|observed))(?:\s\w+){0,4}\s(?:exploit\w*|attacks?|abused?)'
+        poc: 'proof.of.concept|poc|exploit code|public exploit'
+        active: 'in the wild|active(?:ly)? (?:exploit|attack|abus)\w*|(?:being|been) (?:exploited|abused)|(?:already|are|been|seen|observed)(?:\s\w+)?\s(?:exploit(?:ing)?|abus(?:e|ing)|us(?:e|ing) (?:it|th(?:is|e) (?:flaw|bug|issue|vulnerability)))|ongoing attacks'
   affected:
     title: Affected versions
     type: range
@@ -85,6 +102,10 @@ predicates:
       - '\baffects\s(?:[\w ]{1,40}:\s)?{words}(?P<value>{ranges})'
       - '(?<![\w.])(?P<value>{ranges})(?:\s\(inclusive\))?\s(?:(?:is|are)\s(?:affected|vulnerable)|allows?\s(?:\w+\s){0,5}attack(?:ers?|s)?|(?:has|have|contains?)\san?\s(?:[\w-]+\s){0,4}(?:vulnerability|flaw|overflow|injection))\b'
       - '\b(?:found|discovered|exists)\sin\s{words}(?=before|prior|through|up\sto)(?P<value>{ranges})'
+    evidence:
+      description: The vulnerable versions, in the words of the text.
+      requires: '\b(?:vulnerab|affect|flaw|bug|defect|issue|weakness|regression|overflow|injection|bypass|race|crash|leak|expos|disclos|attack|suffer|allow|lets?\b|permit|at risk)'
+      excludes: '\b(?:absent|without|fix|patch|resolve[sd]?\b|correct|address(?:es|ed)|clos(?:es|ed)|remov|repair|remed|mitigat|prevent|gone|safe|immune|free of|unaffected|upgrad|updat|install|introduc)'
   unaffected: {title: Unaffected versions, type: range, per_product: true, policy: union}
   platform: {title: Only on, type: text, per_product: true, policy: union}
   fixed_in:
@@ -95,6 +116,10 @@ predicates:
     patterns:
       - '^(?:not vulnerable|fixed|patched)(?: in| versions?)?(?::\s*|\n+){words}(?P<value>{versions})'
       - '\b(?:(?:fixed|patched|resolved)\sin|(?:upgrade|update)\sto)\s{words}(?P<value>{versions})'
+    evidence:
+      description: The version that fixes the flaw.
+      requires: '\b(?:fix|patch|resolve[sd]?\b|correct(?:s|ed|ion)|address(?:es|ed)|clos(?:es|ed)|repair|remed|gone|(?:upgrad|updat|mov)\w+ to)'
+      excludes: '\b(?:users? of|running|still|will|needs?|awaits?|lacks?|introduc\w+|is (?:vulnerable|affected))\b|\b(?:for|from|of the \w+ in|(?:fix|patch|resolv|correct|address|clos|repair)\w* (?:an?|the) (?:\w+ ){1,3}in) (?:\w+ ){0,2}{version}'
   cvss:
     title: CVSS vectors
     type: text
@@ -102,15 +127,19 @@ predicates:
     patterns:
       - '\b(?P<value>CVSS:[34]\.\d(?:/[A-Z]{1,3}:[A-Z]+){8,32})'
 
-# If a model is configured, it classifies the values that no pattern above explains.
-# `answers` maps each answer to a predicate, or to null for no claim.
-questions:
-  - pattern: '(?<![\w./:])(?P<value>{version})'
-    instruction: Read the sentence from a security advisory and answer the question.
-    prompt: Is version {value} vulnerable or fixed?
-    answers: {vulnerable: affected, fixed: fixed_in}
-    examples:
-      - ["A buffer overflow in Acme Proxy 3.1.4 and earlier allows remote code execution.", "3.1.4", vulnerable]
-      - ["Users should upgrade to version 5.2.1, which fixes the problem.", "5.2.1", fixed]
-      - ["Acme Mail before 7.0.3 leaks session tokens.", "7.0.3", fixed]
-      - ["This issue affects Acme Cache from 1.0.0 through 1.8.2.", "1.8.2", vulnerable]
+# A model sees these before each text. A claim is its quote, predicate and value.
+examples:
+  - text: Acme Mail before 7.0.3 leaks tokens. Install version 7.0.3, which closes the hole. Thanks to Kim for the report.
+    claims:
+      - [Acme Mail before 7.0.3 leaks tokens., affected, before 7.0.3]
+      - ["Install version 7.0.3, which closes the hole.", fixed_in, 7.0.3]
+  - text: Our office is closed on Monday.
+  - text: The bug is being exploited in the wild. We consider it a minor risk.
+    claims:
+      - [The bug is being exploited in the wild., exploitation, active]
+      - [We consider it a minor risk., severity, low]
+  - text: This is a serious issue. A crafted file crashes Acme Cache 1.8.2 and earlier. A proof of concept is public.
+    claims:
+      - [This is a serious issue., severity, high]
+      - [A crafted file crashes Acme Cache 1.8.2 and earlier., affected, 1.8.2 and earlier]
+      - [A proof of concept is public., exploitation, poc]
