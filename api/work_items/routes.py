@@ -180,6 +180,8 @@ def _validate_items(
     first: Invalid | None = None
     errors: dict[str, str] = {}
     provenance: dict[str, object] = {access.principal.actor_type: str(access.principal.id)}
+    if access.traceparent:
+        provenance["traceparent"] = access.traceparent
     get_validator = cache(lambda name: build_payload_validator(kinds[name]))
     for index, item in enumerate(items):
         try:

@@ -18,10 +18,11 @@ async def publish(
     subject: str,
     payloads: Sequence[ApplicationEmitted],
     actor: Actor | None = None,
+    traceparent: str = "",
 ) -> list[UUID]:
     """Publish redacted events, enqueue the subscribed tasks with the original data, and return the ids.
 
-    The ids are derived from `subject`, so use each subject only once.
+    The ids are derived from `subject`, so use each subject only once. `traceparent` is a task's trace.
 
     Raises:
         Invalid: `event.name` if redaction would mask a name, so that no filter could select it.
@@ -37,6 +38,8 @@ async def publish(
         if event.data["name"] != payload.name:
             detail = "The event's name looks like a credential. Use words and dots, such as `invoice.paid`."
             raise Invalid(detail, code="event.name", fields={"name": detail})
+        if traceparent:
+            event = event._replace(attributes={**event.attributes, "traceparent": traceparent})
         original = event._replace(data=payload.model_dump(mode="json"))
         redacted.append(event)
         originals.append(triggers.TaskEvent(original, now, EventFacts.of(original)))

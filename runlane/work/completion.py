@@ -30,6 +30,7 @@ from runlane.work.model import (
     ReportOutcome,
     ReportResult,
     clean_usage,
+    keep_floats,
 )
 from runlane.work.states import ENDED, WorkStatus, WorkVerb, row_allows_sql
 from runlane.work.usage import sum_usage
@@ -206,7 +207,7 @@ WHERE d.workspace_id = r.workspace_id AND d.item_id = r.id
 
 async def _store_results(conn: Connection, reports: Iterable[AttemptSuccess]) -> None:
     if rows := [
-        (each.ref.workspace_id, each.ref.id, encode_json(each.result))
+        (each.ref.workspace_id, each.ref.id, keep_floats(encode_json(each.result)))
         for each in reports
         if each.result is not None
     ]:

@@ -24,7 +24,7 @@ from runlane.core.json_values import is_unstorable
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.idempotency import hash_body
-from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance
+from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance, keep_floats
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH
 
@@ -298,8 +298,8 @@ async def _resolve_keys(
             predecessors[index] = row["predecessor_id" if row["has_ended"] else "id"]
             continue
         if item.debounce is not None and item.kind == row["kind"]:
-            values = (item.payload, plan.hashes[index], item.priority, item.source, _total_delay(item))
-            await conn.execute(_REPLACE, workspace_id, row["id"], *values, item.limit_key)
+            values = (plan.hashes[index], item.priority, item.source, _total_delay(item), item.limit_key)
+            await conn.execute(_REPLACE, workspace_id, row["id"], keep_floats(item.payload), *values)
         elif row["body_hash"] != plan.hashes[index]:
             raise _body_mismatch(row["key"])
         existing[index] = EnqueueResult(row["id"], WorkStatus(row["status"]), is_new=False)
@@ -417,7 +417,7 @@ async def _insert_items(
         [item.priority for item in items],
         # Encoding an array costs time for each element, and `unnest` pads an empty one with nulls.
         *(column if any(column) else [] for column in optional_columns),
-        [item.payload for item in items],
+        [keep_floats(item.payload) for item in items],
         provenances,
     )
     if inserted < len(items):

@@ -1,9 +1,11 @@
 """The inputs and results of work queue operations, with size limits for values from handlers."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from decimal import Decimal
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
@@ -25,6 +27,8 @@ MAX_PROVENANCE_BYTES: Final = 16 * 1024
 MAX_PROGRESS_BYTES: Final = 64 * 1024
 MAX_ERROR_CHARS: Final = 4_000
 _MAX_USAGE_NAME_LENGTH: Final = 100
+_LARGE_EXPONENT: Final = re.compile(r"e\+?1[6-9]\b(?!-)")
+_STRING_OR_LARGE_FLOAT: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|(\d(?:\.\d+)?e\+?1[6-9]\b)')
 
 
 class AttemptOutcome(StrEnum):
@@ -52,7 +56,7 @@ class NewItem:
     run_after: datetime | None = None  # Takes precedence over `delay`.
     delay: timedelta = timedelta(0)
     after: tuple[UUID | int, ...] = ()  # Dependencies: item ids, or indexes in the same batch.
-    provenance: Mapping[str, object] = field(default_factory=dict)  # The parent item or API key.
+    provenance: Mapping[str, object] = field(default_factory=dict)  # Such as the parent item and the trace.
     release_key: ReleaseKey = False  # Whether to take `key` from an item that was claimed, or that has ended.
     debounce: timedelta | None = None  # Added to `delay`. Replaces an unclaimed item that has `key`.
     has_default_priority: bool = False  # Another version of the kind may have another default.
@@ -234,6 +238,8 @@ def build_item(
     priority: int | None = None,
     delay_s: float = 0,
     debounce_s: float | None = None,
+    provenance: Mapping[str, object] | None = None,
+    traceparent: str | None = None,
     **fields: Any,
 ) -> NewItem:
     """Build a work item from its validated JSON payload. `fields` are the other fields of `NewItem`."""
@@ -246,6 +252,7 @@ def build_item(
         delay=timedelta(seconds=delay_s),
         debounce=None if debounce_s is None else timedelta(seconds=debounce_s),
         limit_key=get_limit_key(kind, payload),
+        provenance={**(provenance or {}), **({"traceparent": traceparent} if traceparent else {})},
         **fields,
     )
 
@@ -256,6 +263,18 @@ def get_limit_key(kind: AnyKind, payload: str) -> str | None:
         return None
     default = kind.payload_schema.get("properties", {}).get(kind.per, {}).get("default")
     return encode_json(json.loads(payload).get(kind.per, default))
+
+
+def keep_floats(text: str) -> str:
+    """Rewrite JSON text so that its floats are still floats after `jsonb` has stored them.
+
+    `jsonb` turns `1e+17` into digits, which are read as an integer if they fit in 64 bits. It keeps a `.0`.
+    """
+    if not _LARGE_EXPONENT.search(text):
+        return text
+    return _STRING_OR_LARGE_FLOAT.sub(
+        lambda found: f"{Decimal(found[1]):.1f}" if found[1] else found[0], text
+    )
 
 
 def encode_provenance(value: Mapping[str, object]) -> str:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import structlog
 from sqlalchemy import Select, Text, select
@@ -107,7 +108,9 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
         if name not in kinds:  # It has just been removed.
             continue
         source = f"cron/{name}"
-        new = build_item(kinds[name], "{}", source=source, key=f"{source}/{due_at:%Y-%m-%dT%H:%MZ}")
+        key = f"{source}/{due_at:%Y-%m-%dT%H:%MZ}"
+        provenance = {"scheduled_at": due_at.astimezone(ZoneInfo(kinds[name].time_zone)).isoformat()}
+        new = build_item(kinds[name], "{}", source=source, key=key, provenance=provenance)
         unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
         previous = unfinished.where(item.source == source).order_by(item.id.desc()).limit(1)
         is_enqueued = unfinished.where(item.key == new.key).exists()
@@ -178,7 +181,11 @@ async def enqueue_for_events(
         payload = {version.payload_schema["required"][0]: envelope.data | common}
         kind, source = kinds.get(version.name, version), f"event/{envelope.id}"
         item = build_item(
-            kind, encode_json(payload), source=source, provenance={"on": list(event.facts.patterns)}
+            kind,
+            encode_json(payload),
+            source=source,
+            provenance={"on": list(event.facts.patterns)},
+            traceparent=envelope.attributes.get("traceparent"),
         )
         by_workspace[envelope.workspace_id].append(item)
     for workspace_id, items in by_workspace.items():

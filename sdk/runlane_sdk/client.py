@@ -39,6 +39,7 @@ from runlane_sdk.rest import (
 )
 from runlane_sdk.round_trip import require_unmasked
 from runlane_sdk.scope import Scope
+from runlane_sdk.tracing import current_traceparent
 
 if TYPE_CHECKING:
     import httpx2
@@ -382,6 +383,7 @@ def _identify_kind(kind: WorkHandler[Any] | str) -> dict[str, str]:
 
 def _build_spec(item: Mapping[str, object], payload: str) -> FollowUpSpec:
     fields = {"priority": None, "key": None, "source": None, "payload": payload, **item}
+    fields["traceparent"] = current_traceparent()
     try:
         return FollowUpSpec.model_validate(fields, strict=False)
     except ValidationError as error:

@@ -16,6 +16,7 @@ from pydantic_core import to_jsonable_python
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import PRIORITIES, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged, require_unmasked
+from runlane_sdk.tracing import current_traceparent
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
@@ -157,6 +158,7 @@ class FollowUp:
     payload: str  # JSON
     after: tuple["FollowUp | UUID", ...]
     options: FollowUpOptions
+    traceparent: str | None = field(default_factory=current_traceparent)
 
 
 def encode_event(name: str, data: Mapping[str, object]) -> str:

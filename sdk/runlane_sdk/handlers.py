@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from importlib import import_module
 from itertools import count
 from typing import Any, ClassVar, Final, Generic, Protocol
@@ -61,6 +61,10 @@ class CurrentItem(Generic[PayloadT_co]):
     payload: PayloadT_co
     attempt: int
     """Increases with every claim, so it can serve as a fencing token for external writes."""
+    scheduled_at: datetime | None = None
+    """The time of the `cron` schedule that created the item, in the task's `time_zone`."""
+    traceparent: str | None = None
+    """The W3C trace context of the call that enqueued the item."""
 
 
 class WorkerLink(Protocol):

@@ -17,7 +17,7 @@ each byte, so a request is never both started and recalled.
 
 import struct
 import traceback
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cache
 from pathlib import PurePath
 from types import FrameType
@@ -45,8 +45,9 @@ from runlane_sdk.effects import (
 from runlane_sdk.errors import PermanentError, TransientError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, KindSpec, Payload
+from runlane_sdk.tracing import TRACEPARENT
 
-PROTOCOL_VERSION: Final = 5
+PROTOCOL_VERSION: Final = 6
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
@@ -73,6 +74,8 @@ class AttemptRequest(BaseModel):
     kind: str
     payload: str
     attempt: int
+    scheduled_at: datetime | None = None
+    traceparent: str | None = None
 
 
 def frame(body: bytes) -> bytes:
@@ -197,6 +200,7 @@ class FollowUpSpec(Payload):
     source: Text | None
     delay_s: Delay
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
+    traceparent: Annotated[str, Field(pattern=TRACEPARENT)] | None = None
 
 
 class _ResultMessage(Payload):
@@ -297,6 +301,7 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
         source=options.source,
         delay_s=options.delay.total_seconds(),
         after=tuple(dep.index if isinstance(dep, FollowUp) else dep for dep in follow_up.after),
+        traceparent=follow_up.traceparent,
     )
 
 

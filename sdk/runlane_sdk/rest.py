@@ -13,6 +13,7 @@ from uuid import uuid4
 
 from runlane_sdk.errors import ApiError, NotConfigured
 from runlane_sdk.tls import ssl_context
+from runlane_sdk.tracing import current_traceparent
 
 if TYPE_CHECKING:
     import httpx2
@@ -175,6 +176,8 @@ class RestClient:
         The server does not execute a request that it answers with 429, so even a write can be repeated.
         """
         request = self._client.build_request(method, path, **options)
+        if traceparent := current_traceparent():
+            request.headers.setdefault("traceparent", traceparent)
         request.read()  # A streamed body could be sent only once.
         remaining_s = _MAX_RATE_LIMIT_WAIT_S
         while (response := self._client.send(request, stream=stream)).status_code == 429:

@@ -8,7 +8,6 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import datetime
-from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, Literal
 
@@ -22,18 +21,11 @@ _MASKED: Final = "A secret would arrive masked. Pass a name by which the reader 
 
 
 def as_stored(text: str) -> str:
-    """Return JSON text as PostgreSQL's `jsonb` gives it back: keys reordered, large floats as integers."""
+    """Return JSON text as PostgreSQL's `jsonb` gives it back, with its keys reordered."""
     value = json.loads(
-        text,
-        object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)},
-        parse_float=_parse_float,
+        text, object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)}
     )
     return json.dumps(value)
-
-
-def _parse_float(text: str) -> float:
-    # `jsonb` drops the exponent, and the server reads the digits as an integer if they fit in 64 bits.
-    return int(Decimal(text)) if "e+" in text and -(2**63) <= float(text) < 2**64 else float(text)
 
 
 def _key_order(key: str) -> tuple[int, str]:
@@ -43,7 +35,7 @@ def _key_order(key: str) -> tuple[int, str]:
 def require_unchanged(sent: object, received: object, subject: Literal["payload", "result", "event"]) -> None:
     """Raise `InvalidInput` (`work.<subject>`) unless a value equals the one that was parsed from its JSON.
 
-    A result's tuples may become lists, so that `return a, b` does not fail a task that has done its work.
+    In a payload or result, a tuple whose type is not declared may become a list, as in other task queues.
     """
     pending: list[tuple[str, Any, Any]] = [(subject, sent, received)]
     seen = set()  # Private attributes can form cycles.
@@ -57,7 +49,7 @@ def require_unchanged(sent: object, received: object, subject: Literal["payload"
             if not _is_equal(before, after):
                 raise _changed(subject, path, _describe(before, after))
             continue
-        is_listed = subject == "result" and (type(before), type(after)) == (tuple, list)
+        is_listed = subject != "event" and isinstance(before, tuple) and type(after) is list
         if not (
             type(before) is type(after) or (type(after) is dict and isinstance(before, Mapping)) or is_listed
         ):
@@ -101,8 +93,6 @@ def _members(value: Any) -> Mapping[Any, object] | None:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime) and isinstance(after, datetime):
         return before.isoformat() == after.isoformat()  # `==` is False in an hour that a time zone repeats.
-    if isinstance(before, float) and isinstance(after, int) and "e" in repr(before):
-        return False  # See `_parse_float`.
     if isinstance(before, Iterator):  # Encoding has consumed it.
         return True
     if (

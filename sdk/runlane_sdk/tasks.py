@@ -33,6 +33,7 @@ from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.identity import get_import_path, identify
 from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
+from runlane_sdk.untyped import Untyped, add_tags
 
 P = ParamSpec("P")
 ReturnT_co = TypeVar("ReturnT_co", covariant=True)
@@ -82,7 +83,8 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters.values()
         self._var_keyword = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
-        self._result = Codec[Any](hints.get("return", Any))
+        self._is_result_typed = "return" in hints
+        self._result = Codec[Any](hints.get("return", Untyped))
         self._client: Client | None = None
         self._options: EnqueueOptions = {}
         settings: dict[str, Any] = {"function": identify(function), **options}
@@ -179,7 +181,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
     def encode_result(self, value: object) -> str:
         """Also refuse a value that `ItemHandle.result` would return changed."""
-        text = super().encode_result(value)
+        text = super().encode_result(value if self._is_result_typed else add_tags(value))
         try:
             received = self._result.decode(as_stored(text))
         except (ValidationError, PydanticUserError):  # `ItemHandle.result` reports the wrong annotation.
@@ -225,7 +227,7 @@ def _payload_class(name: str, signature: inspect.Signature, hints: dict[str, Any
     fields: dict[str, Any] = {}
     base = Payload
     for parameter in signature.parameters.values():
-        hint = hints.get(parameter.name, Any)
+        hint = hints.get(parameter.name, Untyped)
         default: Any = ... if parameter.default is parameter.empty else parameter.default
         if parameter.kind is parameter.VAR_KEYWORD:
             base, fields["__pydantic_extra__"] = OpenPayload, GenericAlias(dict, (str, hint))

@@ -28,8 +28,10 @@ def register(functions: WorkerFunctions) -> None:
 async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[tuple[UUID, bool]]:
     async with context.pool.acquire() as conn, conn.transaction():
         kinds = await load_kinds(conn, {spec.kind for spec in specs})
-        provenance = {"parent": str(context.item_id)}
-        items = [replace(item, provenance=provenance) for item in follow_up_items(specs, kinds)]
+        parent = {"parent": str(context.item_id)}
+        items = [
+            replace(item, provenance={**parent, **item.provenance}) for item in follow_up_items(specs, kinds)
+        ]
         return [(result.id, result.is_new) for result in await enqueue(conn, context.workspace_id, items)]
 
 

@@ -121,7 +121,10 @@ async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpe
         )
         for spec in specs
     ]
-    await application_events.publish(conn, item.workspace_id, names.work_item_subject(item.id), payloads)
+    subject, traceparent = names.work_item_subject(item.id), item.provenance.get("traceparent")
+    await application_events.publish(
+        conn, item.workspace_id, subject, payloads, traceparent=str(traceparent or "")
+    )
 
 
 async def _run_statement(conn: Connection, sql: str, rows: Sequence[Sequence[object]]) -> None:

@@ -570,12 +570,15 @@ class WorkExecutor:
 
     def _prepare(self, item: InFlightItem, child: HandlerProcess) -> Submission:
         claimed, item.child, item.is_submitted = item.claimed, child, True
+        provenance: Mapping[str, Any] = claimed.provenance
         request = AttemptRequest(
             id=claimed.id,
             workspace_id=claimed.workspace_id,
             kind=claimed.kind,
             payload=json.dumps(claimed.payload),
             attempt=claimed.attempt,
+            scheduled_at=provenance.get("scheduled_at"),
+            traceparent=provenance.get("traceparent"),
         )
         return Submission(request, partial(self._on_message, item, child), item.log_fields)
 

@@ -23,6 +23,7 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from typing import Any, BinaryIO, Final
 
+from runlane_sdk import tracing
 from runlane_sdk.effects import AttemptEffects, Statement
 from runlane_sdk.errors import InvalidInput, PermanentError, TransientError
 from runlane_sdk.handlers import (
@@ -61,6 +62,8 @@ _MIB: Final = 1024 * 1024
 _INTERRUPT: Final = signal.SIGUSR2
 _SETTLE_S: Final = 0.25  # Time for threads and tasks that are already finishing.
 _SERVER_PACKAGES: Final = ("activities", "api", "lanes", "migrations", "workflows")
+_THREADED_LIBRARIES: Final = ("opentelemetry.", "psycopg_pool.", "sentry_sdk.")
+"""Their threads start on first use, serve the whole process and do none of an item's work."""
 
 
 class Channel:
@@ -192,10 +195,16 @@ class Attempt:
         except InvalidInput as error:
             error.code = UNREADABLE
             raise
-        item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
+        item = CurrentItem(**vars(request) | {"payload": payload})
+        attributes: dict[str, str | int] = {"runlane.item": str(item.id), "runlane.attempt": item.attempt}
         context = HandlerContext(item, self, effects)
         set_handler(_INTERRUPT, self._raise_if_stopped)
-        with use_context(context), sentry.report_errors(item), attempt_hooks(self._loop.run_until_complete):
+        with (
+            use_context(context),
+            tracing.resume_trace(item.traceparent, f"process {item.kind}", attributes),
+            sentry.report_errors(item),
+            attempt_hooks(self._loop.run_until_complete),
+        ):
             return handler.encode_result(self._call(handler, context))
 
     def _call(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> object:
@@ -261,7 +270,7 @@ class Baseline:
 
     def _has_new_threads(self) -> bool:
         new = self._busy_threads() - self._threads
-        return bool(new and new - sentry.find_threads())
+        return bool(new and new - _find_library_threads())
 
     @staticmethod
     def _busy_threads() -> set[int]:
@@ -271,6 +280,14 @@ class Baseline:
             for ident, top in sys._current_frames().items()
             if (top.f_globals.get("__name__"), top.f_code.co_name) != ("concurrent.futures.thread", "_worker")
         }
+
+
+def _find_library_threads() -> set[int | None]:
+    return {
+        thread.ident
+        for thread in threading.enumerate()
+        if str(getattr(vars(thread).get("_target"), "__module__", "")).startswith(_THREADED_LIBRARIES)
+    }
 
 
 def _peak_memory() -> int:
@@ -390,6 +407,7 @@ def serve(config_json: str) -> None:
         handlers = _load(config)
         kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
         run_hooks("start", loop.run_until_complete)
+        tracing.add_hooks()
     except BaseException as error:  # noqa: BLE001  # Application code can raise anything.
         channel.send(build_failure(error))
         os._exit(1)

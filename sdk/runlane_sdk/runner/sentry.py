@@ -1,7 +1,6 @@
 """Reporting of handlers' exceptions to Sentry, if the application uses it."""
 
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -29,12 +28,3 @@ def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
             raise
         finally:
             sentry.flush()  # The process may be killed at any time from now on.
-
-
-def find_threads() -> set[int | None]:
-    """Return the ids of Sentry's threads, which start on first use and keep running."""
-    return {
-        thread.ident
-        for thread in threading.enumerate()
-        if str(getattr(vars(thread).get("_target"), "__module__", "")).startswith("sentry_sdk.")
-    }

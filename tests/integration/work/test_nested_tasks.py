@@ -15,6 +15,7 @@ from runlane.db.connection import Pool
 from runlane.processes.queue_worker import build_functions
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
+from runlane.work.model import keep_floats
 from runlane_sdk.round_trip import as_stored
 from tests.support.paths import ROOT
 from tests.support.waiting import until
@@ -119,7 +120,12 @@ async def test_result_that_would_change_fails_its_item(runner: RunnerHarness, se
 
 async def test_round_trip_check_predicts_what_postgresql_stores(pool: Pool) -> None:
     text = json.dumps(
-        {"bb": [1e300, 1e19, -1e19, 2.0**60, 1e15, 1e-9, 1.0], "ä": {"b": 1, "a": 2}, "c": None, "aaa": ""}
+        {
+            "bb": [1e300, 1e19, -1e19, 2.0**60, 1e15, 1e-9, 1.0],
+            "ä": {"b": 1, "a": 2},
+            "c": None,
+            "aaa": '\\"1e+17',
+        }
     )
 
-    assert as_stored(text) == json.dumps(await pool.fetchval("SELECT $1::text::jsonb", text))
+    assert as_stored(text) == json.dumps(await pool.fetchval("SELECT $1::text::jsonb", keep_floats(text)))

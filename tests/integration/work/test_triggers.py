@@ -67,6 +67,8 @@ async def test_schedule_fires_once_per_time_without_overlap_or_backlog(
 
     keys = await pool.fetchval("SELECT array_agg(key ORDER BY id) FROM work_items")
     assert keys == ["cron/report/2020-01-01T05:00Z", "cron/report/2020-01-09T05:00Z"]
+    latest = await pool.fetchval("SELECT provenance FROM work_item_details ORDER BY item_id DESC LIMIT 1")
+    assert latest == {"scheduled_at": "2020-01-09T06:00:00+01:00"}
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -75,12 +75,7 @@ CHANGED = [
     (list[int] | set[int], {1}),
     (float | None, float("nan")),
     (OrderedDict[str, int], OrderedDict(b=1, a=2)),
-    *(
-        (Any, value)
-        for value in ({1: "a"}, {1}, b"a", Decimal("1.5"), User(), Color.RED, 2.0**60, float("inf"))
-    ),
-    (Any, 1e17),
-    (dict[str, Any], {"a": [-1e16]}),
+    *((Any, value) for value in ({1: "a"}, {1}, b"a", Decimal("1.5"), User(), Color.RED, float("inf"))),
 ]
 UNCHANGED = [
     (User, User(userId=7)),
@@ -92,6 +87,8 @@ UNCHANGED = [
     (float, 1),
     (float, 1e300),
     (float, 1e17),
+    (Any, [1e17, 2.0**60]),
+    (dict[str, Any], {"a": [-1e16]}),
     (Any, {"b": [1.5, None, True], "a": "**********"}),
 ]
 
@@ -115,7 +112,7 @@ def test_time_in_a_repeated_hour_is_accepted() -> None:
     assert echo_task(datetime).enqueue(time).result().timestamp() == time.timestamp()
 
 
-@pytest.mark.parametrize(("annotation", "value"), [*CHANGED, (Any, (1, 2))])
+@pytest.mark.parametrize(("annotation", "value"), CHANGED)
 def test_argument_that_would_change_is_refused(annotation: Any, value: object) -> None:
     echo = echo_task(annotation)
     parent = task(name="parent")(lambda: echo.follow_up(value))
@@ -142,6 +139,43 @@ def test_unannotated_tuple_result_becomes_a_list() -> None:
     pair: Any = task(name="pair")(lambda: (1, 2))
 
     assert pair.enqueue().result() == [1, 2]
+
+
+class Alternative(NamedTuple):
+    content: str
+    mimetype: str
+
+
+@pytest.mark.parametrize("annotation", [Any, dict, dict[str, list[Any]]])
+def test_undeclared_tuple_in_an_argument_becomes_a_list(annotation: Any) -> None:
+    mail = {"parts": [Alternative("<p>", "text/html"), ("a.txt", "a")]}
+
+    assert echo_task(annotation).enqueue(mail).result() == {"parts": [["<p>", "text/html"], ["a.txt", "a"]]}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [datetime(2026, 1, 1, tzinfo=UTC), date.min, datetime.min.time(), timedelta(1)],
+        {"id": UUID(int=1), "price": Decimal("1.50"), "file": b"\xff"},
+        {1: {2}, date.min: frozenset("a")},
+        {"__runlane_type__": "date", "value": "2026-01-01"},
+    ],
+)
+def test_unannotated_values_keep_their_types(value: object) -> None:
+    echo: Any = task(name="untyped")(lambda first, *args, **kwargs: [first, args[0], kwargs["last"]])
+
+    received = echo.enqueue(value, value, last=value).result()
+
+    assert received == [value] * 3
+    assert type(received[0]) is type(value)
+
+
+@pytest.mark.parametrize("value", [SECRET, User(), Color.RED, {(1, 2): 3}, object()])
+def test_unannotated_argument_that_would_change_is_refused(value: object) -> None:
+    with pytest.raises(InvalidInput) as refused:
+        task(name="untyped")(lambda value: None).enqueue([value])
+    assert refused.value.code == "work.payload"
 
 
 def test_callable_without_a_name_is_refused() -> None:

@@ -1,0 +1,59 @@
+"""The JSON form of arguments and results that have no annotation.
+
+Nothing tells the reader that a string was a `datetime`, so such a value is stored with its type's name:
+`{"__runlane_type__": "date", "value": "2026-01-31"}`. JSON values are stored as they are.
+"""
+
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Final
+from uuid import UUID
+
+from pydantic import AfterValidator, PlainSerializer, ValidationInfo
+from pydantic_core import to_json
+
+from runlane_sdk.effects import Codec
+
+_TAG: Final = "__runlane_type__"
+_SCALARS: Final = {
+    each.__name__: Codec[Any](each) for each in (bytes, date, datetime, Decimal, time, timedelta, UUID)
+}
+_COLLECTIONS: Final = {each.__name__: each for each in (dict, frozenset, set)}
+
+
+def add_tags(value: Any) -> Any:
+    """Tag the parts of a value whose types JSON lacks. Other classes are left to the round-trip check."""
+    if isinstance(value, list | tuple):
+        return [add_tags(each) for each in value]
+    if isinstance(value, dict):
+        if _TAG in value or not all(isinstance(key, str) for key in value):
+            return {_TAG: "dict", "value": add_tags(list(value.items()))}
+        return {key: add_tags(each) for key, each in value.items()}
+    if isinstance(value, set | frozenset):  # Sorted, so that a repeated call matches its idempotency key.
+        name = "set" if isinstance(value, set) else "frozenset"
+        return {_TAG: name, "value": add_tags(sorted(value, key=repr))}
+    name = type(value).__name__
+    return {_TAG: name, "value": value} if name in _SCALARS else value
+
+
+def _remove_tags(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_remove_tags(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    if _TAG not in value:
+        return {key: _remove_tags(each) for key, each in value.items()}
+    try:
+        if value[_TAG] in _SCALARS:
+            return _SCALARS[value[_TAG]].decode(to_json(value["value"]).decode())
+        return _COLLECTIONS[value[_TAG]](_remove_tags(value["value"]))
+    except (KeyError, TypeError):  # For example, a tuple in a set has become a list.
+        raise ValueError(f"Cannot restore this {value[_TAG]!s:.80}. Annotate its exact type.") from None
+
+
+def _restore(value: Any, info: ValidationInfo) -> Any:
+    return _remove_tags(value) if info.mode == "json" else value
+
+
+Untyped: Final[Any] = Annotated[Any, AfterValidator(_restore), PlainSerializer(add_tags, when_used="json")]
+"""Stands in for a missing annotation."""
