@@ -240,6 +240,7 @@ class WorkAttempt(ResponseModel):
     outcome: AttemptOutcome | None
     error: str | None
     usage: object
+    log: str | None = Field(None, description="The end of what the handler logged and printed.")
 
 
 class WorkDeadLetterSummary(ResponseModel):

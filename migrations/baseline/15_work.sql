@@ -135,6 +135,7 @@ CREATE TABLE work_attempts (
   usage jsonb,
   -- Prefetched: losing it does not count toward quarantine.
   may_be_unstarted boolean,
+  log text,
   PRIMARY KEY (workspace_id, item_id, attempt),
   CHECK ((ended_at IS NULL) = (outcome IS NULL)),
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE

@@ -50,7 +50,6 @@ from runlane_sdk.tracing import TRACEPARENT
 PROTOCOL_VERSION: Final = 6
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
-NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
 LENGTH_PREFIX: Final = struct.Struct(">I")
 MAX_FRAME_BYTES: Final = (
     256 * 1024 * 1024
@@ -76,6 +75,14 @@ class AttemptRequest(BaseModel):
     attempt: int
     scheduled_at: datetime | None = None
     traceparent: str | None = None
+
+
+def build_attempt_mark(process_id: str) -> bytes:
+    """Return the bytes that a handler process prints between the attempts of a batch.
+
+    The id is random, so that a printed payload cannot move output into another workspace's item.
+    """
+    return f"\x1e\x1d{process_id}\n".encode()
 
 
 def frame(body: bytes) -> bytes:

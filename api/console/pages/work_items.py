@@ -105,6 +105,7 @@ async def show_item(context: Context, item_id: UUID) -> View:
         Table(item.attempt_history[::-1], attempt_columns, title="Attempts", key="attempt"),
         Table(item.dependencies, related, title="Depends on"),
         Table(item.dependents, related, title="Needed by"),
+        *(Text(f"Log of attempt {each.attempt}", each.log) for each in item.attempt_history[::-1]),
         Text("Progress", item.progress),
         Text("Payload", item.payload),
     ]

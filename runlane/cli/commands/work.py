@@ -107,7 +107,7 @@ def list_items(
 
 @app.command("show")
 def show(item: ItemId, as_json: JsonFlag = False) -> None:
-    """Show a work item with its attempts and dependencies."""
+    """Show a work item with its attempts, their logs and its dependencies."""
     with open_client() as client:
         found = client.get(f"{PATH}/{_resolve(client, item)}")
     if as_json:
@@ -125,6 +125,11 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
     for error, attempt in attempts.items():
         if error != found["last_error"] and "\n" in str(error):  # The table has only its first line.
             print(f"\nerror of attempt {attempt}\n  {escape_lines(error, indent=2)}")
+    for each in get_field(found, "attempt_history", list[Json]):
+        if each["log"]:
+            print(
+                f"\nlog of attempt {each['attempt']}\n  {escape_lines(str(each['log']).rstrip(), indent=2)}"
+            )
 
 
 @app.command("wait")

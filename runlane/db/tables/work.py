@@ -107,6 +107,7 @@ work_attempts = table(
     nullable("error", sa.Text),
     nullable("usage", JSONB),
     nullable("may_be_unstarted", sa.Boolean),  # True if the item was prefetched and no start was recorded.
+    nullable("log", sa.Text),  # The end of the handler's output.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )

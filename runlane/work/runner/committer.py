@@ -19,6 +19,7 @@ from runlane.work import application_events
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
+from runlane.work.logs import record_logs
 from runlane.work.model import ClaimedItem, ReportResult
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import InFlightItem, follow_up_items, parse_storable, success_result
@@ -90,6 +91,7 @@ class Committer:
     ) -> ReportResult:
         success = success_result(item, message, await self._kinds_of(conn, message.follow_ups))
         (result,) = await complete_items(conn, [success])
+        await record_logs(conn, [(success.ref, item.log)])
         if result.rejection or result.is_repeat:
             await record_usage(conn, [success])
             return result

@@ -19,6 +19,7 @@ from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_trans
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import LIMIT_LOCK_WAIT
+from runlane.work.logs import record_logs
 from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage, ReportOutcome
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
 from runlane.work.runner.prefetch import WINDOW_S
@@ -94,6 +95,7 @@ class BatchCompleter:
         try:
             async with conn.transaction():
                 outcomes = await _write_reports(conn, reports)
+                await record_logs(conn, [(item.claimed.ref, item.log) for item in items])
         except (RunlaneError, *DRIVER_ERRORS) as error:
             is_blocked = isinstance(error, LockNotAvailableError) or (len(items) == 1 and is_timeout(error))
             if is_transient(error) and not is_blocked:

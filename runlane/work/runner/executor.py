@@ -38,6 +38,7 @@ from runlane.work.kinds import (
 )
 from runlane.work.leases import record_refusal, record_start, release_leases
 from runlane.work.limits import build_rules, refund_rate
+from runlane.work.logs import record_logs
 from runlane.work.model import (
     AttemptOutcome,
     AttemptReport,
@@ -58,6 +59,7 @@ from runlane.work.runner.in_flight import (
 )
 from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane.work.runner.notifier import Notifier, listen_for_work
+from runlane.work.runner.output import Destination
 from runlane.work.runner.pool import ProcessPool
 from runlane.work.runner.prefetch import WINDOW_S, PrefetchLimit, WaitingItems
 from runlane.work.runner.process import HandlerProcess, Program, Submission
@@ -431,6 +433,7 @@ class WorkExecutor:
                 if kind.rate and not has_started:
                     await refund_rate(conn, item.claimed.ref)
                 await record_usage(conn, [item.usage_report()])
+                await record_logs(conn, [(item.claimed.ref, item.log)])
         except DRIVER_ERRORS as error:  # The lease will expire instead.
             self._log.warning("work_release_failed", **item.log_fields, error=type(error).__name__)
         else:
@@ -523,7 +526,6 @@ class WorkExecutor:
                     self._completer.put(item)
         finally:
             recall.cancel()
-            child.flush_output()
             for item in batch:
                 self._detach(item)
         # The process was killed because of an earlier item, and may have begun these.
@@ -580,7 +582,9 @@ class WorkExecutor:
             scheduled_at=provenance.get("scheduled_at"),
             traceparent=provenance.get("traceparent"),
         )
-        return Submission(request, partial(self._on_message, item, child), item.log_fields)
+        return Submission(
+            request, partial(self._on_message, item, child), Destination(item.log_fields, item.log)
+        )
 
     async def _wait_for_handler(
         self, item: InFlightItem, submission: Submission

@@ -13,6 +13,7 @@ from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.work.kinds import AnyKind, AttemptLimits
+from runlane.work.logs import AttemptLog
 from runlane.work.model import (
     AttemptFailure,
     AttemptReport,
@@ -54,6 +55,8 @@ class InFlightItem:
     seconds: float = 0.0  # The handler's run time.
     reported_usage: Mapping[str, float] = field(default_factory=dict)  # The handler's totals.
     saved_usage: Mapping[str, float] = field(default_factory=dict)  # Its totals when they were last stored.
+    log: AttemptLog = field(default_factory=AttemptLog)
+    saved_log_count: int = 0  # Its entries when a lease renewal last stored it.
     _earlier_usage: Mapping[str, float] = field(
         default_factory=dict
     )  # Stored under this run's earlier claims.

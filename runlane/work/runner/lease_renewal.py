@@ -14,6 +14,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.watchdog import CLEANUP_TIMEOUT_S
 from runlane.work.leases import LIMIT_LOCK_WAIT, find_lost_claims, renew_leases
+from runlane.work.logs import record_logs
 from runlane.work.model import ClaimRef
 from runlane.work.runner.in_flight import InFlightItem
 from runlane.work.usage import record_usage
@@ -112,7 +113,9 @@ class LeaseRenewer:
                 ids = await renew_leases(conn, renewals)
                 skipped = [renewal.ref for renewal in renewals if renewal.ref.id not in ids]
                 lost = await find_lost_claims(conn, skipped)
-                saved = await _save_usage(conn, [item for item in items if item.claimed.id in ids])
+                renewed = [item for item in items if item.claimed.id in ids]
+                saved = await _save_usage(conn, renewed)
+                await _save_logs(conn, renewed)
         except DRIVER_ERRORS as error:
             if is_transient(error):
                 for item, progress in unwritten.items():
@@ -141,3 +144,14 @@ async def _save_usage(
                 await record_usage(conn, reports)
             return changed
     return {}
+
+
+async def _save_logs(conn: Connection, items: Sequence[InFlightItem]) -> None:
+    """Store the logs that have grown, so that they can be read while the items run and after a crash."""
+    if counts := {item: item.log.count for item in items if item.log.count != item.saved_log_count}:
+        with suppress(LockNotAvailableError):  # As in `_save_usage`.
+            async with conn.transaction():
+                await conn.execute(LIMIT_LOCK_WAIT)
+                await record_logs(conn, [(item.claimed.ref, item.log) for item in counts])
+            for item, count in counts.items():
+                item.saved_log_count = count

@@ -1,14 +1,16 @@
-"""Forwarding of a handler process's output to the worker's log, tagged with the current item."""
+"""Forwarding of a handler process's output to the worker's log and to the log of the current attempt."""
 
 import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
 
-from runlane_sdk.protocol import LOG_PREFIX, NEXT_ATTEMPT_MARK, LogRecord, build_log_record
+from runlane.work.logs import AttemptLog
+from runlane_sdk.protocol import LOG_PREFIX, LogRecord, build_attempt_mark, build_log_record
 
 log = structlog.get_logger(__name__)
 
@@ -17,35 +19,45 @@ _MAX_BYTES_PER_SECOND: Final = 1024 * 1024
 _MAX_LINE_BYTES: Final = 256 * 1024
 
 
-class OutputForwarder:
-    """Logs each output line of a handler process as a `handler_log` entry with the fields in `tags`."""
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """An attempt's own log, and the fields that identify it in the worker's log."""
 
-    def __init__(self) -> None:
-        self.tags: Mapping[str, object] = {}
-        self._next_tags: Iterator[Mapping[str, object]] = iter(())
+    tags: Mapping[str, object] = field(default_factory=dict)
+    log: AttemptLog = field(default_factory=AttemptLog)
+
+
+class OutputForwarder:
+    """Logs each output line of a handler process as a `handler_log` entry, and adds it to its attempt."""
+
+    def __init__(self, process_id: str = "") -> None:
+        self._mark = build_attempt_mark(process_id)
+        self._current = Destination()
+        self._next: Iterator[Destination] = iter(())
         self.last_line = ""
         self._partial = b""
         self._window_ends_at = 0.0
         self._lines = self._bytes = self._dropped = 0
 
-    def begin_batch(self, tags: Iterable[Mapping[str, object]]) -> None:
-        """Set the log fields to attach to a handler process's output, with one mapping per work item.
+    def begin_batch(self, destinations: Iterable[Destination]) -> None:
+        """Set the destination of each work item's output, in the order in which the items will run.
 
-        `tags` must be in the order in which the items will run. The process prints a marker between items,
-        and the next mapping applies from there.
+        The process prints a marker between items, and the next destination applies from there.
         """
-        self._next_tags = iter(tags)
-        self.tags = next(self._next_tags)
+        self.flush()
+        self._next = iter(destinations)
+        self._current = next(self._next)
 
     def feed(self, data: bytes) -> None:
         if (now := time.monotonic()) >= self._window_ends_at:
             self._report_dropped()
             self._window_ends_at, self._lines, self._bytes = now + 1, 0, 0
-        *ended, current = (self._partial + data).split(NEXT_ATTEMPT_MARK + b"\n")
+        *ended, current = (self._partial + data).split(self._mark)
         for output in ended:
             if output:
                 self._forward_lines(output.removesuffix(b"\n").split(b"\n"))
-            self.tags = next(self._next_tags, self.tags)
+            self._report_dropped()
+            self._current = next(self._next, self._current)
         *lines, rest = current.split(b"\n")
         self._partial = rest[:_MAX_LINE_BYTES]
         self._forward_lines(lines)
@@ -76,12 +88,16 @@ class OutputForwarder:
         for record in records:
             level = min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)
             self._log(level, "handler_log", source=record.logger, message=record.message)
+            self._current.log.add(logging.getLevelName(level), record.logger, record.message)
 
     def _report_dropped(self) -> None:
         if self._dropped:
             self._log(logging.WARNING, "handler_log_dropped", lines=self._dropped)
+            self._current.log.add(
+                "WARNING", "runlane", f"Too much output. {self._dropped} lines were dropped."
+            )
             self._dropped = 0
 
     def _log(self, level: int, event: str, **fields: object) -> None:
         with suppress(OSError):  # A full log must not fail the item.
-            log.log(level, event, **self.tags, **fields)
+            log.log(level, event, **self._current.tags, **fields)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, cast
+from typing import BinaryIO, Final, cast
 from uuid import UUID, uuid4
 
 import orjson
@@ -17,7 +17,7 @@ import structlog
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_group, kill_marked, python_argv
 from runlane.work.kinds import AnyKind, ProcessLimits
-from runlane.work.runner.output import OutputForwarder
+from runlane.work.runner.output import Destination, OutputForwarder
 from runlane_sdk.protocol import (
     PROTOCOL_VERSION,
     AttemptMessage,
@@ -38,7 +38,8 @@ START_TIMEOUT_S: Final = 60.0
 _SETTINGS_PREFIX: Final = "RUNLANE_"
 _OUTPUT_GRACE_S: Final = 1.0
 _KILL_TIMEOUT_S: Final = 5.0
-_STDIN, _STDOUT, _STDERR = 0, 1, 2
+_MAX_READ_BYTES: Final = 1024 * 1024  # More than a pipe holds.
+_STDIN, _STDOUT = 0, 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -59,12 +60,12 @@ class Program:
 class Submission:
     """A work item attempt to run in a handler process.
 
-    The handler's messages are passed to `on_message`, and its output is logged with the fields in `tags`.
+    The handler's messages are passed to `on_message`, and what it prints or logs goes to `output`.
     """
 
     request: AttemptRequest
     on_message: Callable[[AttemptMessage], None]
-    tags: Mapping[str, object]
+    output: Destination
     result: asyncio.Future[SuccessMessage | FailureMessage | None] = field(default_factory=asyncio.Future)
     """None if the process exited or violated the protocol first."""
 
@@ -103,6 +104,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
 
     ready: ReadyMessage
     _tickets: _Tickets
+    _stderr: BinaryIO
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -111,7 +113,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._marker = uuid4().hex
         self._exited: asyncio.Future[None] = loop.create_future()
         self._frames = FrameDecoder()
-        self._output = OutputForwarder()
+        self._output = OutputForwarder(self._marker)
         self._started: asyncio.Future[ReadyMessage | FailureMessage | None] = loop.create_future()
         self._batch: deque[Submission] = deque()  # Those without a result. The first is running.
         self._on_recalled: Callable[[int], None] = lambda _: None
@@ -171,14 +173,23 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     ) -> None:
         self._tickets = _Tickets()
         argument = json.dumps({**config, "tickets_fd": self._tickets.fileno()})
+        loop = asyncio.get_running_loop()
         try:
-            await asyncio.get_running_loop().subprocess_exec(
+            reader, writer = os.pipe()  # Not the transport's, which cannot be read on demand.
+        except OSError:
+            self._tickets.close()
+            raise
+        os.set_blocking(reader, False)
+        self._stderr = os.fdopen(reader, "rb", 0)
+        loop.add_reader(reader, self._read_output)
+        try:
+            await loop.subprocess_exec(
                 lambda: self,
                 # Children are always killed, which would discard buffered output.
                 *python_argv("runlane_sdk.runner", argument, unbuffered=True, python=program.python),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
+                stderr=writer,
                 pass_fds=[fd for fd in (self._tickets.fileno(), lock_fd) if fd is not None],
                 cwd=program.directory,
                 start_new_session=True,
@@ -186,7 +197,23 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             )
         except BaseException:
             self._tickets.close()
+            self._close_output()
             raise
+        finally:
+            os.close(writer)
+
+    def _read_output(self) -> None:
+        if self._stderr.closed:
+            return
+        if data := self._stderr.read(_MAX_READ_BYTES):
+            self._output.feed(data)
+        elif data is not None:
+            self._close_output()
+
+    def _close_output(self) -> None:
+        if not self._stderr.closed:
+            asyncio.get_running_loop().remove_reader(self._stderr.fileno())
+            self._stderr.close()
 
     @property
     def is_killed(self) -> bool:
@@ -199,7 +226,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         items that have not started; `on_recalled` then receives the number of withdrawn items.
         """
         self._batch, self._on_recalled = deque(batch), on_recalled
-        self._output.begin_batch([each.tags for each in batch])
+        self._read_output()
+        self._output.begin_batch([each.output for each in batch])
         self._tickets.issue(len(batch) - 1)
         self._write({"run": [each.request.model_dump(mode="json") for each in batch]})
         if not self.is_alive:
@@ -214,9 +242,6 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             for _ in range(count):
                 self._batch.pop()
             self._on_recalled(count)
-
-    def flush_output(self) -> None:
-        self._output.flush()
 
     def request_stop(self, item_id: UUID) -> None:
         self._write({"stop": str(item_id)})
@@ -252,6 +277,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         code = self._transport.get_returncode()
         self._transport.close()
         self._tickets.close()
+        self._read_output()
+        self._close_output()
         self._output.flush()
         if code is None:
             return "still running after SIGKILL"
@@ -266,9 +293,6 @@ class HandlerProcess(asyncio.SubprocessProtocol):
 
         A handler can write anything to the pipe. After invalid data, the process is treated as dead.
         """
-        if fd == _STDERR:
-            self._output.feed(cast("bytes", data))
-            return
         try:
             for body in self._frames.feed(cast("bytes", data)):
                 self._dispatch(parse_message(body))
@@ -305,11 +329,14 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             self.recall()
         ended = self._batch.popleft()
         self.attempts += 1
+        self._read_output()  # The attempt's log is stored with its result, so it must be complete.
+        if not self._batch:
+            self._output.flush()
         if not ended.result.done():  # It is cancelled along with the task that awaits it.
             ended.result.set_result(message)
         if message.retire:
             self._mark_lost()
-            log.info("work_child_replaced", **ended.tags, reason=message.retire)
+            log.info("work_child_replaced", **ended.output.tags, reason=message.retire)
 
     def _mark_lost(self) -> None:
         self.is_alive = False

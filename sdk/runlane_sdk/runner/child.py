@@ -38,7 +38,6 @@ from runlane_sdk.hooks import HOOKS, attempt_hooks, run_hooks
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
-    NEXT_ATTEMPT_MARK,
     PROTOCOL_VERSION,
     UNREADABLE,
     AttemptMessage,
@@ -49,11 +48,13 @@ from runlane_sdk.protocol import (
     FailureMessage,
     ReadyMessage,
     SuccessMessage,
+    build_attempt_mark,
     build_failure,
     build_log_record,
     build_success,
     frame,
 )
+from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.runner import django, sentry
 from runlane_sdk.runner.signals import ignore_stop_signals, restore_signals_in_forks, set_handler
 
@@ -74,6 +75,7 @@ class Channel:
         self._writer = writer
         self._output_fd = output_fd
         self._tickets_fd = tickets_fd
+        self._mark = build_attempt_mark(os.environ.get(HANDLER_MARKER_ENV, ""))
         self._lock = threading.Lock()
 
     def send(self, message: ChildMessage) -> None:
@@ -109,7 +111,7 @@ class Channel:
     def mark_next_attempt(self) -> None:
         """Print a marker that tells the queue worker that further output belongs to the next work item."""
         with suppress(OSError):
-            os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
+            os.write(self._output_fd, self._mark)
 
 
 class Attempt:

@@ -1,7 +1,10 @@
-"""A task receives its caller's trace, its scheduled time and its numbers as they were sent."""
+"""A task receives its caller's trace, its scheduled time and unchanged numbers, and keeps its log."""
 
+from asyncio import to_thread
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -9,7 +12,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.work.triggers import enqueue_scheduled
-from runlane_sdk import Client
+from runlane_sdk import Client, ItemHandle, WorkFailed
 from tests.support.waiting import until
 from tests.support.work import traced_tasks as tasks
 from tests.support.work.work_runner_harness import queue_worker
@@ -59,3 +62,26 @@ async def test_large_floats_stay_floats(client: Client) -> None:
     for each in (tasks.describe.using(client), debounced.using(debounce=timedelta(0))):
         received, returned = await (await each.aenqueue(value)).aresult(60)
         assert received == repr(returned) == repr(value)
+
+
+async def test_log_is_stored_with_each_attempt_however_it_ends(pool: Pool, client: Client) -> None:
+    async def read_logs(item: ItemHandle[None]) -> list[list[str]]:
+        found = await to_thread(client.get_item, item.id)
+        logs = [each["log"] or "" for each in found.model_dump()["attempt_history"]]
+        return [[line.partition(" ")[2] for line in log.splitlines()] for log in logs]
+
+    def expect(ending: str, attempt: int) -> list[str]:
+        return [f"WARNING shop: Attempt {attempt} with password=***", f"INFO output: {ending}"]
+
+    for ending, attempts in {"return": [1], "emit": [1], "raise": [1, 2], "crash": [1, 2]}.items():
+        item = await tasks.talk.using(client).aenqueue(ending)
+        with suppress(WorkFailed):
+            await item.aresult(60)
+        assert await read_logs(item) == [expect(ending, attempt) for attempt in attempts]
+
+    item = await tasks.talk.using(client).aenqueue("hang")
+    has_logged = partial(pool.fetchval, "SELECT log LIKE $2 FROM work_attempts WHERE item_id = $1", item.id)
+    await until(partial(has_logged, "%WARNING%"))
+    await item.acancel()
+    await until(partial(has_logged, "%hang%"))
+    assert await read_logs(item) == [expect("hang", 1)]

@@ -1,7 +1,10 @@
 """Tasks of an application that uses OpenTelemetry."""
 
+import logging
 import os
-from datetime import datetime
+import sys
+import threading
+from datetime import datetime, timedelta
 from typing import Any
 
 from opentelemetry import trace
@@ -47,3 +50,20 @@ def get_scheduled_time() -> datetime | None:
 @task
 def describe(value: Any) -> tuple[str, Any]:
     return repr(value), value
+
+
+@task(max_attempts=2, backoff=timedelta(0))
+def talk(ending: str) -> None:
+    context = current_context()
+    logging.getLogger("shop").warning("Attempt %d with password=hunter2", context.item.attempt)
+    sys.stdout.write(ending)
+    match ending:
+        case "raise":
+            raise RuntimeError
+        case "crash":
+            os._exit(1)
+        case "emit":
+            context.emit("talked")
+        case "hang":
+            context.progress("Renews the lease")
+            threading.Event().wait()
