@@ -47,6 +47,8 @@ CREATE TABLE work_items (
   limit_key bigint,
   predecessor_id uuid,
   is_unrepeatable boolean NOT NULL DEFAULT false,
+  -- The limits toward which the latest claim counts while it runs.
+  held_limits text[],
   PRIMARY KEY (workspace_id, id),
   CHECK ((key IS NULL) = (body_hash IS NULL)),
   CHECK ((status IN ('done', 'failed', 'cancelled')) = (ended_at IS NOT NULL)),
@@ -82,6 +84,9 @@ CREATE INDEX work_items_leases ON work_items (lease_expires_at, workspace_id)
   WHERE lease_expires_at IS NOT NULL;
 -- Counts ended items without reading the table.
 CREATE INDEX work_items_ended ON work_items (workspace_id, lane, kind, status) WHERE ended_at IS NOT NULL;
+-- Finds the item whose turn it is in an ordered key.
+CREATE INDEX work_items_order ON work_items (limit_key, workspace_id, kind, id)
+  WHERE limit_key IS NOT NULL AND ended_at IS NULL;
 -- In claim order: workspace first, so that a claim never reads through the backlog of another workspace. This
 -- predicate and that of work_items_leases avoid `status`: with statistics from an idle queue, the planner would
 -- choose work_items_list and read a whole burst for each claim.
@@ -146,13 +151,13 @@ COMMENT ON COLUMN work_attempts.lease_until IS 'Initial lease expiry; the final 
 CREATE TABLE work_starts (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   token uuid NOT NULL,
-  kind text NOT NULL,
+  limit_name text NOT NULL,
   limit_key bigint,
   expires_at timestamptz NOT NULL,
-  PRIMARY KEY (workspace_id, token)
+  PRIMARY KEY (workspace_id, token, limit_name)
 );
-COMMENT ON TABLE work_starts IS 'A claim that counts toward the rate limit of its kind.';
-CREATE INDEX work_starts_expiry ON work_starts (kind, expires_at);
+COMMENT ON TABLE work_starts IS 'A claim that counts toward a rate limit.';
+CREATE INDEX work_starts_expiry ON work_starts (limit_name, expires_at);
 
 CREATE TABLE work_dead_letters (
   workspace_id uuid NOT NULL,
@@ -189,8 +194,9 @@ DECLARE
   versions jsonb[] := ARRAY(SELECT k.spec FROM public.work_kinds k WHERE k.name = kind
                             ORDER BY least(k.live_until, statement_timestamp()) DESC, k.registered_at DESC);
   spec jsonb := versions[1];
-  per text := (SELECT v ->> 'per' FROM unnest(versions) AS v
-               WHERE coalesce(v ->> 'concurrency', v ->> 'rate') IS NOT NULL LIMIT 1);
+  per text[] := (SELECT string_to_array(v ->> 'per', '.') FROM unnest(versions) AS v
+                 WHERE coalesce(v ->> 'concurrency', v ->> 'rate', v ->> 'per') IS NOT NULL LIMIT 1);
+  field jsonb := coalesce(payload -> per[1], spec #> ARRAY['payload_schema', 'properties', per[1], 'default']);
 BEGIN
   PERFORM set_config('runlane.enqueue_in', workspace, true);
   matches := ARRAY(SELECT id FROM public.workspaces WHERE workspace IN (id::text, name) AND deleted_at IS NULL);
@@ -209,7 +215,7 @@ BEGIN
   END IF;
   INSERT INTO public.work_items (workspace_id, id, kind, lane, status, priority, run_after, limit_key)
   VALUES (matches[1], item, kind, spec ->> 'lane', 'runnable', (spec ->> 'priority')::int, clock_timestamp() + delay,
-    jsonb_hash_extended(coalesce(payload -> per, spec #> ARRAY['payload_schema', 'properties', per, 'default']), 0));
+    CASE WHEN per IS NOT NULL THEN jsonb_hash_extended(coalesce(field #> per[2:], 'null'), 0) END);
   INSERT INTO public.work_item_details (workspace_id, item_id, payload, provenance)
   VALUES (matches[1], item, payload, jsonb_build_object('role', session_user));
   PERFORM pg_notify('runlane_work', '');

@@ -181,7 +181,7 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
 ), claimed AS (
   UPDATE work_items w
   SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(),
-      worker = $worker, lease_expires_at = clock_timestamp() + l.lease
+      worker = $worker, lease_expires_at = clock_timestamp() + l.lease, held_limits = {{held_limits}}
   FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
   RETURNING w.*, t.place, t.recency
@@ -196,11 +196,14 @@ FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.place, c.recency, c.run_after, c.id
 """
-_CLAIM: Final = _CLAIM_TEMPLATE.format(limit_parts="", has_capacity="true", admitted="ranked")
+_CLAIM: Final = _CLAIM_TEMPLATE.format(
+    limit_parts="", has_capacity="true", admitted="ranked", held_limits="NULL"
+)
 _CLAIM_WITH_LIMITS: Final = _CLAIM_TEMPLATE.format(
     limit_parts=f"{limits.USAGE.format(rules='$rules')}, {limits.RECORD_STARTS},",
     has_capacity=limits.HAS_CAPACITY,
     admitted=limits.ADMITTED,
+    held_limits=limits.HELD_LIMITS,
 )
 
 

@@ -149,8 +149,10 @@ def _deduplicate_keys(items: Sequence[NewItem], hashes: dict[int, bytes]) -> lis
 
 def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) -> tuple[int, ...]:
     unique = [index for index, first in enumerate(first_index) if first == index]
-    if not any(item.after for item in items):
-        return tuple(unique)
+    if all(
+        first_index[dep] < index for index in unique for dep in items[index].after if isinstance(dep, int)
+    ):
+        return tuple(unique)  # Keeps the caller's order, which an `ordered` kind follows.
     graph: TopologicalSorter[int] = TopologicalSorter()
     for index in unique:
         graph.add(index, *(first_index[dep] for dep in items[index].after if isinstance(dep, int)))

@@ -1,64 +1,93 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Concurrency and rate limits of work kinds, as parts of the claim statement.
+"""Concurrency limits, rate limits and the order within a key, as parts of the claim statement.
 
-A limit applies to a group: the items with the same workspace, kind and `limit_key`. Concurrency is counted
-from the leases, so there is no counter to repair after a crash. Rates are sliding windows over `work_starts`.
+A rule is a kind's own limit or a shared `Limit`. It applies to a group: its kinds' items with the same
+workspace and, if the rule is keyed, the same `limit_key`. Concurrency is counted from the leases, so there is
+no counter to repair after a crash. Rates are sliding windows over `work_starts`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.work.kinds import AnyKind
 from runlane.work.model import ClaimRef, WorkClaimRequest
+from runlane.work.registry import merge_limits, parse_rate
 from runlane.work.states import RUNNING_WORK
+from runlane_sdk.kinds import Limit
 
-# `free` is the number of items that a group may still start. Indexes: work_items_leases, work_starts_expiry.
+# `free` is the number of items that a group may still start. A worker finds the running items of kinds that
+# it has not loaded by their `held_limits`. Indexes: work_items_leases, work_starts_expiry.
 USAGE: Final = f"""
 rules AS MATERIALIZED (
   SELECT * FROM jsonb_to_recordset({{rules}}::jsonb)
-    AS r (kind text, concurrency int, rate int, period interval)
+    AS r (name text, kinds text[], concurrency int, rate int, period interval, is_keyed bool, is_ordered bool)
+), members AS MATERIALIZED (
+  SELECT r.*, kind FROM rules r, unnest(r.kinds) AS kind
 ), used AS MATERIALIZED (
-  SELECT u.workspace_id, r.kind, coalesce(u.limit_key, 0) AS limit_key, min(u.expires_at) AS expires_at,
+  SELECT u.workspace_id, r.name, CASE WHEN r.is_keyed THEN coalesce(u.limit_key, 0) ELSE 0 END AS limit_key,
+    min(u.expires_at) AS expires_at,
     least(r.concurrency - count(*) + count(u.expires_at), r.rate - count(u.expires_at)) AS free
   FROM rules r, LATERAL (
     SELECT workspace_id, limit_key, NULL AS expires_at FROM work_items w
-    WHERE {RUNNING_WORK} AND w.kind = r.kind
+    WHERE {RUNNING_WORK} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
     UNION ALL
     SELECT workspace_id, limit_key, expires_at FROM work_starts s
-    WHERE s.kind = r.kind AND s.expires_at > statement_timestamp()
+    WHERE s.limit_name = r.name AND s.expires_at > statement_timestamp()
   ) AS u
   GROUP BY 1, 2, 3, r.concurrency, r.rate
+), exhausted AS MATERIALIZED (
+  SELECT u.workspace_id, m.kind, m.is_keyed, u.limit_key FROM used u JOIN members m USING (name)
+  WHERE u.free <= 0
 )
 """
 
-HAS_CAPACITY: Final = """
-(w.workspace_id, w.kind, coalesce(w.limit_key, 0))
-  NOT IN (SELECT workspace_id, kind, limit_key FROM used WHERE free <= 0)
+# Ids ascend in the order of enqueuing. The first unfinished item at or after `w`'s key has that key, because
+# `w` does. With `=`, the planner could read the primary key instead. Index: work_items_order.
+_IS_FIRST_OF_KEY: Final = """w.id = (
+  SELECT e.id FROM work_items e
+  WHERE e.limit_key IS NOT NULL AND e.ended_at IS NULL
+    AND (e.limit_key, e.workspace_id, e.kind) >= (w.limit_key, w.workspace_id, w.kind)
+  ORDER BY e.limit_key, e.workspace_id, e.kind, e.id LIMIT 1)"""
+
+HAS_CAPACITY: Final = f"""
+CASE
+  WHEN (w.workspace_id, w.kind) IN (SELECT workspace_id, kind FROM exhausted WHERE NOT is_keyed) THEN false
+  WHEN (w.workspace_id, w.kind, coalesce(w.limit_key, 0))
+    IN (SELECT workspace_id, kind, limit_key FROM exhausted WHERE is_keyed) THEN false
+  WHEN w.limit_key IS NOT NULL AND w.kind IN (SELECT kind FROM members WHERE is_ordered)
+    THEN {_IS_FIRST_OF_KEY}
+  ELSE true
+END
 """
 
-# The claim's candidates, without those that exceed their group's capacity.
+# The claim's candidates, without those that exceed the capacity of any of their groups. A candidate that one
+# rule rejects still counts toward the others, so the next claim may find more.
 ADMITTED: Final = """(
-  SELECT c.* FROM (
-    SELECT *,
-      row_number() OVER (PARTITION BY workspace_id, kind, coalesce(limit_key, 0) ORDER BY place) AS nth
-    FROM ranked
-  ) AS c LEFT JOIN rules r USING (kind)
-  WHERE r.kind IS NULL OR c.nth <= least(r.concurrency, r.rate, (
-    SELECT free FROM used u
-    WHERE (u.workspace_id, u.kind, u.limit_key) = (c.workspace_id, c.kind, coalesce(c.limit_key, 0))))
+  SELECT * FROM ranked WHERE id NOT IN (
+    SELECT c.id FROM (
+      SELECT c.id, c.workspace_id, m.name, m.concurrency, m.rate, g.limit_key,
+        row_number() OVER (PARTITION BY c.workspace_id, m.name, g.limit_key ORDER BY c.place) AS nth
+      FROM ranked c JOIN members m USING (kind),
+        LATERAL (SELECT CASE WHEN m.is_keyed THEN coalesce(c.limit_key, 0) ELSE 0 END) AS g (limit_key)
+    ) AS c
+    WHERE c.nth > least(c.concurrency, c.rate, (
+      SELECT free FROM used u
+      WHERE (u.workspace_id, u.name, u.limit_key) = (c.workspace_id, c.name, c.limit_key))))
 )"""
+
+HELD_LIMITS: Final = "(SELECT array_agg(m.name) FROM members m WHERE m.kind = w.kind)"
 
 RECORD_STARTS: Final = """
 started AS (
-  INSERT INTO work_starts (workspace_id, token, kind, limit_key, expires_at)
-  SELECT c.workspace_id, c.lease_token, kind, c.limit_key, clock_timestamp() + r.period
-  FROM claimed c JOIN rules r USING (kind) WHERE r.rate IS NOT NULL
+  INSERT INTO work_starts (workspace_id, token, limit_name, limit_key, expires_at)
+  SELECT c.workspace_id, c.lease_token, m.name, c.limit_key, clock_timestamp() + m.period
+  FROM claimed c JOIN members m USING (kind) WHERE m.rate IS NOT NULL
 ), forgotten AS (
   DELETE FROM work_starts
-  WHERE kind = ANY(ARRAY(SELECT kind FROM rules)) AND expires_at <= statement_timestamp()
+  WHERE limit_name = ANY(ARRAY(SELECT name FROM rules)) AND expires_at <= statement_timestamp()
 )
 """
 
@@ -67,34 +96,45 @@ NEXT_CHECK: Final = """
 (SELECT min(least(expires_at, statement_timestamp() + interval '1 s')) FROM used WHERE free <= 0)
 """
 
-_TRY_LOCKS: Final = "SELECT kind FROM unnest($1::text[]) AS kind WHERE NOT " + locks.try_lock_sql(
-    "'work_limit/' || kind"
+_TRY_LOCKS: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE NOT " + locks.try_lock_sql(
+    "'work_limit/' || name"
 )
 
 
-def build_rules(kinds: Iterable[AnyKind]) -> list[dict[str, object]]:
-    """Return the rows of `rules` for the kinds that have a limit."""
-    rules: list[dict[str, object]] = []
-    for kind in kinds:
-        if kind.concurrency or kind.rate:
-            rules.append({"kind": kind.name, "concurrency": kind.concurrency})
-        if kind.rate:
-            count, unit = kind.rate.split("/")
-            rules[-1] |= {"rate": int(count), "period": f"1 {unit}"}
+def build_rules(kinds: Collection[AnyKind]) -> list[dict[str, Any]]:
+    """Return the rows of `rules` for the kinds' own and shared limits."""
+    rules = [
+        _build_rule(kind, name=kind.name, kinds=[kind.name], is_keyed=True, is_ordered=kind.ordered)
+        for kind in kinds
+        if kind.concurrency or kind.rate
+    ]
+    for limit in merge_limits(limit for kind in kinds for limit in kind.limits):
+        members = [kind.name for kind in kinds if any(each.name == limit.name for each in kind.limits)]
+        rules.append(_build_rule(limit, name=f"shared/{limit.name}", kinds=members, is_keyed=limit.per_key))
     return rules
 
 
+def _build_rule(limit: AnyKind | Limit, **fields: object) -> dict[str, Any]:
+    if limit.rate:
+        count, period_s = parse_rate(limit.rate)
+        fields |= {"rate": count, "period": f"{period_s} s"}
+    return fields | {"concurrency": limit.concurrency}
+
+
 async def lock_limited_kinds(conn: Connection, request: WorkClaimRequest) -> WorkClaimRequest:
-    """Lock the limited kinds, and return the request without those that another worker is claiming.
+    """Lock the rules, and return the request without the kinds under a rule that another worker has locked.
 
     This is a separate statement, so that the claim's snapshot includes the previous holder's items.
     """
-    busy = await query.fetch_values(conn, _TRY_LOCKS, [rule["kind"] for rule in request.limits])
-    leases = {kind: lease for kind, lease in request.leases.items() if kind not in busy}
-    return replace(request, leases=leases, limits=[rule for rule in request.limits if rule["kind"] in leases])
+    busy = await query.fetch_values(conn, _TRY_LOCKS, [rule["name"] for rule in request.limits])
+    skipped = {kind for rule in request.limits if rule["name"] in busy for kind in rule["kinds"]}
+    leases = {kind: lease for kind, lease in request.leases.items() if kind not in skipped}
+    return replace(
+        request, leases=leases, limits=[rule for rule in request.limits if rule["name"] not in busy]
+    )
 
 
 async def refund_rate(conn: Connection, ref: ClaimRef) -> None:
-    """Stop counting a claim toward its kind's rate, because the handler was never called."""
+    """Stop counting a claim toward its kind's rates, because the handler was never called."""
     statement = "DELETE FROM work_starts WHERE workspace_id = $1 AND token = $2"
     await conn.execute(statement, ref.workspace_id, ref.token)

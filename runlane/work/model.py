@@ -82,7 +82,7 @@ class WorkClaimRequest:
     is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
     recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
     queues: Sequence[str] = tuple(ClaimLane)  # The queues that the worker serves.
-    limits: Sequence[Mapping[str, object]] = ()  # From `runlane.work.limits.build_rules`.
+    limits: Sequence[Mapping[str, Any]] = ()  # From `runlane.work.limits.build_rules`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,8 +261,12 @@ def get_limit_key(kind: AnyKind, payload: str) -> str | None:
     """Return the JSON text of the payload field by which a kind's limits apply, if there is one."""
     if kind.per is None:
         return None
-    default = kind.payload_schema.get("properties", {}).get(kind.per, {}).get("default")
-    return encode_json(json.loads(payload).get(kind.per, default))
+    field_name, *path = kind.per.split(".")
+    default = kind.payload_schema.get("properties", {}).get(field_name, {}).get("default")
+    value = json.loads(payload).get(field_name, default)
+    for name in path:
+        value = value.get(name) if isinstance(value, dict) else None
+    return encode_json(value)
 
 
 def keep_floats(text: str) -> str:

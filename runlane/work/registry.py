@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from pydantic import BaseModel, Field, ValidationError
 from sqlalchemy import Text, any_, bindparam, func, select
@@ -26,7 +26,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane_sdk.effects import MAX_VALUE_BYTES
-from runlane_sdk.kinds import KindSpec
+from runlane_sdk.kinds import KindSpec, Limit
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = (
     "runlane.knowledge.handlers",
@@ -37,7 +37,7 @@ BUILT_IN_MODULES: Final[tuple[str, ...]] = (
 BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
 _ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
-_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600}
+_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400}
 
 LAST_ALIVE: Final = func.least(work_kinds.c.live_until, func.statement_timestamp())
 IS_LIVE: Final = work_kinds.c.live_until > func.statement_timestamp()
@@ -78,23 +78,46 @@ def _combine(*rows: _VersionRow) -> RegisteredKind:
     changes = {
         "versions": versions,
         "on": tuple(dict.fromkeys(name for each in versions for name in each.on)),
-        "per": next((each.per for each in versions if each.concurrency or each.rate), None),
+        "per": next((each.per for each in versions if each.concurrency or each.rate or each.per), None),
     }
     return versions[0].model_copy(update=changes | find_strictest_limits(live))
 
 
 def find_strictest_limits(versions: Sequence[KindSpec]) -> dict[str, object]:
-    """Return the `concurrency`, `rate` and `max_attempts` with which the first version obeys the others."""
-
-    def per_second(rate: str) -> tuple[float, int]:
-        count, unit = rate.split("/")
-        return int(count) / _SECONDS[unit], int(count)
-
-    return {
-        "concurrency": min((each.concurrency for each in versions if each.concurrency), default=None),
-        "rate": min((each.rate for each in versions if each.rate), key=per_second, default=None),
+    """Return the limits, order and `max_attempts` with which the first version obeys the others."""
+    return _find_strictest(versions) | {
+        "ordered": any(each.ordered for each in versions),
+        "limits": merge_limits(limit for each in versions for limit in each.limits),
         "max_attempts": 1 if any(map(runs_at_most_once, versions)) else versions[0].max_attempts,
     }
+
+
+def merge_limits(limits: Iterable[Limit]) -> tuple[Limit, ...]:
+    """Return one limit per name, with the strictest values of its definitions."""
+    by_name: dict[str, list[Limit]] = {}
+    for limit in limits:
+        by_name.setdefault(limit.name, []).append(limit)
+    return tuple(
+        Limit(name=name, per_key=all(each.per_key for each in same), **_find_strictest(same))
+        for name, same in by_name.items()
+    )
+
+
+def _find_strictest(limits: Sequence[KindSpec | Limit]) -> dict[str, Any]:
+    def per_second(rate: str) -> tuple[float, int]:
+        count, period_s = parse_rate(rate)
+        return count / period_s, count
+
+    return {
+        "concurrency": min((each.concurrency for each in limits if each.concurrency), default=None),
+        "rate": min((each.rate for each in limits if each.rate), key=per_second, default=None),
+    }
+
+
+def parse_rate(rate: str) -> tuple[int, int]:
+    """Return the count and the period in seconds of a rate such as `10/minute`."""
+    count, unit = rate.split("/")
+    return int(count), _SECONDS[unit]
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:

@@ -20,6 +20,7 @@ __all__ = [
     "HandlerContext",
     "InvalidInput",
     "ItemHandle",
+    "Limit",
     "NotConfigured",
     "Payload",
     "PermanentError",
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
     from runlane_sdk.event_filter import EventFilter
     from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, current_context, handler
     from runlane_sdk.hooks import hook
-    from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+    from runlane_sdk.kinds import ClaimLane, Limit, Payload, WorkKind
     from runlane_sdk.scope import Scope
     from runlane_sdk.tasks import Task, task
 else:

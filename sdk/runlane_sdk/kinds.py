@@ -8,9 +8,9 @@ from dataclasses import dataclass, fields, is_dataclass
 from datetime import timedelta
 from enum import StrEnum
 from functools import cache
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final, Generic, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
@@ -62,6 +62,28 @@ class ClaimLane(StrEnum):
     GENERAL = "general"
 
 
+_Concurrency = Annotated[int, Field(ge=1, le=100_000)]
+_Rate = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,4}/(second|minute|hour|day)$")]
+
+
+class Limit(Payload):
+    """A limit on the items, in one workspace, of all tasks that list a limit with this `name`.
+
+    `concurrency` and `rate` are as in `WorkKind`. With `per_key`, they apply to each key; see `per`.
+    """
+
+    name: str = Field(pattern=KIND_NAME)
+    concurrency: _Concurrency | None = None
+    rate: _Rate | None = None
+    per_key: bool = False
+
+    @model_validator(mode="after")
+    def _require_bound(self) -> Self:
+        if not (self.concurrency or self.rate):
+            raise ValueError(f"Limit {self.name} limits nothing. Set concurrency= or rate=.")
+        return self
+
+
 class _KindSettings(Payload):
     name: str = Field(pattern=KIND_NAME)
     queue: str = Field(pattern=QUEUE_NAME)
@@ -70,9 +92,11 @@ class _KindSettings(Payload):
     timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
     max_attempts: int | None = Field(ge=ATTEMPTS[0], le=ATTEMPTS[-1])
     backoff: timedelta | None = Field(ge=timedelta(0), le=timedelta(days=7))
-    concurrency: int | None = Field(ge=1, le=100_000)
-    rate: str | None = Field(pattern=r"^[1-9][0-9]{0,4}/(second|minute|hour)$")
+    concurrency: _Concurrency | None
+    rate: _Rate | None
     per: str | None
+    ordered: bool = False
+    limits: tuple[Limit, ...] = Field((), max_length=10)
     cron: str | None
     time_zone: str
     on: tuple[str | EventFilter, ...]
@@ -127,9 +151,13 @@ class WorkKind(Generic[PayloadT_co]):
     concurrency: int | None = None
     """Maximum number of running items in a workspace, over all workers."""
     rate: str | None = None
-    """Maximum number of attempts in a workspace in any second, minute or hour, such as `10/minute`."""
+    """Maximum number of attempts in a workspace in any second, minute, hour or day, such as `10/minute`."""
     per: str | None = None
-    """A payload field. Each of its values has its own `concurrency` and `rate`."""
+    """A payload field, or a path such as `event.asset_id`. Each value (key) has its own limits and order."""
+    ordered: bool = False
+    """Whether an item waits until all earlier items with its key have ended. Implies `concurrency=1`."""
+    limits: tuple[Limit, ...] = ()
+    """Further limits, which other kinds can share. An item starts when all of them allow it."""
     cron: str | None = None
     """A cron expression, in `time_zone`. An item is enqueued at each of its times."""
     time_zone: str = "UTC"
@@ -147,16 +175,35 @@ class WorkKind(Generic[PayloadT_co]):
             raise InvalidInput.from_validation(
                 error, f"The definition of work kind {self.name!r:.80} is invalid.", "kind.contract"
             ) from None
-        if problem := self._find_payload_mismatch():
+        if problem := self._find_limit_mismatch() or self._find_payload_mismatch():
             raise InvalidInput(f"Work kind {self.name} {problem}", code="kind.contract")
+        if self.ordered:
+            object.__setattr__(self, "concurrency", 1)
+
+    def _find_limit_mismatch(self) -> str:
+        if self.ordered and self.concurrency not in (None, 1):
+            return f"has ordered=True, which runs one item per key. Remove concurrency={self.concurrency}."
+        if len({each.name for each in self.limits}) < len(self.limits):
+            return f"has the limits {[each.name for each in self.limits]}. Give each its own name."
+        needs_key = self.ordered or any(each.per_key for each in self.limits)
+        if self.per is None:
+            return "has ordered=True or a per_key limit, but no key. Set per=." if needs_key else ""
+        if not (self.concurrency or self.rate or needs_key):
+            return f"has per={self.per!r}, but no limit. Set concurrency=, rate= or ordered=."
+        model: Any = self.payload
+        for part in self.per.split("."):
+            if not hasattr(model, "model_fields"):  # The keys of a dict are not known.
+                break
+            declared = {each.alias or name: each for name, each in model.model_fields.items()}
+            if part not in declared:
+                return f"has per={self.per!r}. Use one of its parameters or their fields: {list(declared)}."
+            model = declared[part].annotation
+        return ""
 
     def _find_payload_mismatch(self) -> str:
-        declared = {each.alias or name: each for name, each in self.payload.model_fields.items()}
-        required = [name for name, each in declared.items() if each.is_required()]
-        if self.per is not None and self.per not in declared:
-            return f"has per={self.per!r}. Use one of its parameters: {list(declared)}."
-        if self.per and not (self.concurrency or self.rate):
-            return f"has per={self.per!r}, but no limit. Set concurrency= or rate=."
+        required = [
+            each.alias or name for name, each in self.payload.model_fields.items() if each.is_required()
+        ]
         if self.cron and required:
             return f"has cron=, so it is called without arguments. Give {required} a default."
         if self.on and len(required) != 1:

@@ -31,7 +31,7 @@ from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.identity import get_import_path, identify
-from runlane_sdk.kinds import OpenPayload, Payload, WorkKind
+from runlane_sdk.kinds import Limit, OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
 from runlane_sdk.untyped import Untyped, add_tags
 
@@ -60,6 +60,8 @@ class KindOptions(TypedDict, total=False):
     concurrency: int
     rate: str
     per: str
+    ordered: bool
+    limits: Limit | Sequence[Limit]
     cron: str
     time_zone: str
     on: str | EventFilter | tuple[str | EventFilter, ...]
@@ -90,7 +92,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         settings: dict[str, Any] = {"function": identify(function), **options}
         if "name" not in options:
             settings["name"] = _default_name(function)
-        settings["on"] = _as_tuple(options.get("on", ()))
+        settings |= {name: _as_tuple(options.get(name, ())) for name in ("on", "limits")}
         self.retry_on = _as_tuple(settings.pop("retry_on", Exception if "max_attempts" in options else ()))
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in self.retry_on):
             detail = f"Task {function.__name__} has retry_on={self.retry_on}. Pass exception classes."

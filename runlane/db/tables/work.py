@@ -47,6 +47,7 @@ work_items = table(
     nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
     nullable("predecessor_id", sa.Uuid),  # Previous holder of the key, which must end first.
     required("is_unrepeatable", sa.Boolean, default="false"),  # An at-most-once attempt has started.
+    nullable("held_limits", ARRAY(sa.Text)),  # The limits toward which the latest claim counts while it runs.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
@@ -58,6 +59,11 @@ work_items = table(
         "work_items_runnable",
         "lane, workspace_id, priority DESC, run_after, id",
         where="ended_at IS NULL AND lease_expires_at IS NULL AND open_deps = 0",
+    ),
+    index(
+        "work_items_order",
+        "limit_key, workspace_id, kind, id",
+        where="limit_key IS NOT NULL AND ended_at IS NULL",
     ),
     index("work_items_leases", "lease_expires_at, workspace_id", where="lease_expires_at IS NOT NULL"),
 )
@@ -153,14 +159,14 @@ work_kinds = table(
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 
-# A claim that counts toward the rate limit of its kind.
+# A claim that counts toward a rate limit.
 work_starts = table(
     "work_starts",
     workspace_id(),
     required("token", sa.Uuid),
-    required("kind", sa.Text),
+    required("limit_name", sa.Text),  # A kind, or `shared/NAME`.
     nullable("limit_key", sa.BigInteger),
     required("expires_at", Timestamp),
-    sa.PrimaryKeyConstraint("workspace_id", "token"),
-    index("work_starts_expiry", "kind, expires_at"),
+    sa.PrimaryKeyConstraint("workspace_id", "token", "limit_name"),
+    index("work_starts_expiry", "limit_name, expires_at"),
 )

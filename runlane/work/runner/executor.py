@@ -430,7 +430,7 @@ class WorkExecutor:
                     await fail_attempts(conn, [interrupted_result(item)])
                 elif await release_leases(conn, [item.claimed.ref]) and refusal:
                     await record_refusal(conn, item.claimed.ref, refusal)
-                if kind.rate and not has_started:
+                if (kind.rate or kind.limits) and not has_started:
                     await refund_rate(conn, item.claimed.ref)
                 await record_usage(conn, [item.usage_report()])
                 await record_logs(conn, [(item.claimed.ref, item.log)])

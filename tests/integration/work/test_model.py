@@ -7,6 +7,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Coroutine, Iterator
+from dataclasses import replace
 from itertools import product
 from typing import Any, Final, TypeVar
 from uuid import UUID
@@ -23,11 +24,13 @@ from hypothesis.stateful import (
 )
 
 from runlane.core.errors import Conflict, Invalid
-from runlane.db.connection import Pool, encode_json, open_pool
+from runlane.db.connection import Connection, Pool, encode_json, open_pool
 from runlane.maintenance.invariants import INVARIANTS, InvariantScope
-from runlane.work.claims import PLANNER_SETTINGS
-from runlane.work.model import NewItem
+from runlane.work.claims import PLANNER_SETTINGS, claim_items
+from runlane.work.limits import build_rules
+from runlane.work.model import ClaimedItem, NewItem, WorkClaimRequest
 from runlane.work.states import GRACE
+from runlane_sdk import Limit, Payload, WorkKind
 from tests.support.databases import Database
 from tests.support.work.work_model import IssuedClaim, QueueModel
 from tests.support.work.work_overlaps import (
@@ -37,7 +40,7 @@ from tests.support.work.work_overlaps import (
     matching_models,
     overlap,
 )
-from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness
+from tests.support.work.work_queue_harness import KIND, LEASES, OTHER_KIND, QueueHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.invariant]
 
@@ -63,7 +66,7 @@ _ROWS: Final = """
 SELECT id, status, open_deps, attempt, failures, losses, epoch, lease_token, archived_at IS NOT NULL
 FROM work_items
 """
-_EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox_batches"
+_EMPTY: Final = "DELETE FROM work_items; DELETE FROM work_starts; DELETE FROM outbox_batches"
 
 
 SHORT: Final = GRACE / 2
@@ -311,14 +314,87 @@ class WorkQueue(RuleBasedStateMachine):
         assert self.violations(InvariantScope.ALWAYS) + self.violations(InvariantScope.AT_REST) == []
 
 
-@pytest.fixture
-def machine(database: Database) -> Iterator[type[WorkQueue]]:
+class Account(Payload):
+    account: int
+
+
+SHARED: Final = (
+    Limit(name="vendor", concurrency=3),
+    Limit(name="quota", rate="8/day"),
+    Limit(name="account", concurrency=2, per_key=True),
+)
+LIMITED: Final[dict[str, WorkKind[Payload]]] = {
+    KIND: WorkKind(name=KIND, payload=Account, per="account", ordered=True, limits=SHARED),
+    OTHER_KIND: WorkKind(name=OTHER_KIND, payload=Account, per="account", rate="3/hour", limits=SHARED),
+}
+LOADED: Final = {"a": [KIND, OTHER_KIND], "b": [KIND, OTHER_KIND], "c": [KIND], "d": [OTHER_KIND]}
+"""The kinds of each worker. Those that have only one must still count the other's items."""
+
+
+class LimitedWorkQueue(WorkQueue):
+    """The same operations on an ordered kind and a rate-limited one, which share three limits."""
+
+    def draft(self, index: int, draft: tuple[Any, ...], known: list[UUID]) -> NewItem:
+        return replace(super().draft(index, draft, known), limit_key=str(index % 2))
+
+    @rule(owner=st.sampled_from([0, 1]), count=st.integers(2, 6))
+    def enqueue_alike(self, owner: int, count: int) -> None:
+        """Enqueue items for two keys, the later ones with a higher priority."""
+        queue = self.queues[owner]
+        items = [NewItem(KIND, "general", n, "{}", limit_key=str(n % 2)) for n in range(count)]
+        for item, entry in zip(items, self.run(queue.enqueue(*items)), strict=True):
+            self.model.add(entry.id, queue.workspace_id, item, ())
+
+    @rule()
+    def end_rate_periods(self) -> None:
+        self.run(self.pool.execute("UPDATE work_starts SET expires_at = now()"))
+        self.model.expired_starts = len(self.model.issued)
+
+    @rule(worker=WORKERS, capacity=st.integers(0, 4), reserved=st.integers(0, 2))
+    def claim(self, worker: str, capacity: int, reserved: int, served: tuple[int, ...] = ()) -> None:
+        """Claim only items that the limits allow, and at least one if there is any."""
+        operation = self.claim_operation(worker, {"extraction": reserved, "general": capacity})
+
+        async def commit() -> list[ClaimedItem]:
+            async with self.pool.acquire() as conn, conn.transaction():
+                return await operation.run(conn)
+
+        claimed = self.run(commit())
+        assert operation.agrees(self.model, claimed, set(self.model.items))
+        if capacity and not claimed:
+            waiting = [each for each in self.model.items.values() if each.item.kind in LOADED[worker]]
+            assert not any(self.model.may_start(each, LIMITED) and not each.is_suspect for each in waiting)
+
+    def claim_operation(self, worker: str, capacity: dict[str, int]) -> QueueOperation[list[ClaimedItem]]:
+        async def run(conn: Connection) -> list[ClaimedItem]:
+            leases = {name: LEASES[name] for name in LOADED[worker]}
+            rules = build_rules([LIMITED[name] for name in leases])
+            return await claim_items(conn, WorkClaimRequest(worker, capacity, leases, limits=rules))
+
+        def agrees(model: QueueModel, claimed: list[ClaimedItem], free: set[UUID]) -> bool:
+            model.recover(free)
+            for entry in claimed:
+                if entry.id not in model.items or not model.may_start(model.items[entry.id], LIMITED):
+                    return False
+                model.claim(entry.ref, worker)
+            return True
+
+        return QueueOperation(run, agrees)
+
+    def operations(self, item_id: UUID, worker: str) -> dict[str, QueueOperation[Any]]:
+        return super().operations(item_id, worker) | {"claim": self.claim_operation(worker, {"general": 9})}
+
+
+@pytest.fixture(params=[WorkQueue, LimitedWorkQueue])
+def machine(database: Database, request: pytest.FixtureRequest) -> Iterator[type[WorkQueue]]:
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER_SETTINGS))
         created = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
         queues = tuple(QueueHarness(pool, row["id"]) for row in created)
         yield type(
-            "OnServer", (WorkQueue,), {"runner": runner, "pool": pool, "queues": queues, "counts": Counter()}
+            "OnServer",
+            (request.param,),
+            {"runner": runner, "pool": pool, "queues": queues, "counts": Counter()},
         )
         runner.run(pool.close())
 
@@ -336,6 +412,7 @@ def test_queue_matches_the_reference_model(machine: type[WorkQueue]) -> None:
     print(dict(machine.counts))  # noqa: T201  # for the long run
 
 
+@pytest.mark.parametrize("machine", [WorkQueue], indirect=True)
 @pytest.mark.parametrize("state", ["running", "expired", "recovered", "failed", "archived"])
 def test_every_pair_of_concurrent_operations_is_serializable(machine: type[WorkQueue], state: str) -> None:
     def arrange() -> tuple[WorkQueue, dict[str, QueueOperation[Any]]]:

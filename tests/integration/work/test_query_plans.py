@@ -136,6 +136,14 @@ async def test_claim_cost_does_not_grow_with_the_backlog(
     assert await blocks_read(pool, claims._CLAIM, **CLAIM) < 1.3 * before
 
 
+async def test_first_item_of_a_key_is_found_by_index(pool: Pool, crowded: UUID) -> None:
+    found = await plan(pool, claims._CLAIM_WITH_LIMITS, **CLAIM, rules=[])
+
+    assert "work_items_order on work_items e" in found
+    assert "work_items_pkey on work_items e" not in found
+    assert "Seq Scan on work_items" not in found
+
+
 async def test_recovery_and_archiving_use_their_indexes(pool: Pool, crowded: UUID) -> None:
     recovery = await plan(pool, claims._CLAIM, **CLAIM)
     archival = await plan(pool, sweeps._FIND_ARCHIVABLE, days=0, after=uuid4(), limit=10) + await plan(

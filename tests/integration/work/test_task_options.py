@@ -71,6 +71,7 @@ async def test_worker_serves_only_its_queues(settings: Settings, client: Client)
 async def test_workers_share_limits(settings: Settings, pool: Pool, client: Client) -> None:
     await to_thread(tasks.send.using(client).map, ["ada", "bob"] * 15)
     await to_thread(client.enqueue_many, tasks.call_api, [{}] * 5)
+    await to_thread(tasks.book.using(client).map, "aaabbbccc", [0, 1, 2] * 3)
     async with worker(settings, work_slots=3), worker(settings):
         await until(lambda: pool.fetchval("SELECT every(status = 'done') FROM work_items"))
 
@@ -80,6 +81,12 @@ async def test_workers_share_limits(settings: Settings, pool: Pool, client: Clie
            WINDOW w AS (PARTITION BY kind, limit_key ORDER BY claimed_at)"""
     )
     assert Counter(row["is_serial"] for row in rows if row["kind"] == "shop.send") == {None: 2, True: 28}
+    entries = await pool.fetch(
+        """SELECT array_agg((payload -> 'entry')::int ORDER BY claimed_at)
+           FROM work_item_details JOIN work_attempts USING (item_id)
+           WHERE payload ? 'account' GROUP BY payload -> 'account'"""
+    )
+    assert [row[0] for row in entries] == [[0, 0, 1, 2]] * 3
     starts = await pool.fetchval(
         """SELECT array_agg(claimed_at ORDER BY claimed_at) FROM work_items JOIN work_attempts ON item_id = id
            WHERE kind = $1""",

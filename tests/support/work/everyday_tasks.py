@@ -3,7 +3,7 @@
 import os
 from datetime import timedelta
 
-from runlane_sdk import PermanentError, TransientError, current_context, task
+from runlane_sdk import Limit, PermanentError, TransientError, current_context, task
 
 
 @task
@@ -52,3 +52,9 @@ def debounce_twice() -> list[bool]:
     later = square.using(key="later", debounce=timedelta(days=1))
     later.follow_up(3)
     return [later.enqueue(n).is_new for n in (1, 2)]
+
+
+@task(ordered=True, per="account", limits=Limit(name="bank", concurrency=2), backoff=timedelta(0))
+def book(account: str, entry: int) -> None:
+    if entry == 0 and current_context().item.attempt == 1:
+        raise TransientError("The bank is busy.")

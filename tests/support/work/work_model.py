@@ -1,13 +1,14 @@
 """An in-memory reference model of the work queue, for comparison with the database."""
 
 from collections import Counter
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import UUID
 
 from runlane.work.model import ClaimRef, NewItem, RejectionReason, ReportOutcome
 from runlane.work.states import MAX_LOSSES
+from runlane_sdk.kinds import Limit, Payload, WorkKind
 
 
 @dataclass(slots=True)
@@ -61,6 +62,7 @@ class QueueModel:
 
     items: dict[UUID, ModelItem] = field(default_factory=dict)
     issued: list[IssuedClaim] = field(default_factory=list)
+    expired_starts: int = 0  # The first claims in `issued`, which no longer count toward a rate.
 
     @property
     def snapshot(self) -> dict[UUID, tuple[object, ...]]:
@@ -71,7 +73,7 @@ class QueueModel:
             item.id: replace(item, open_deps=set(item.open_deps), lost_by=list(item.lost_by))
             for item in self.items.values()
         }
-        return QueueModel(items, list(self.issued))
+        return QueueModel(items, list(self.issued), self.expired_starts)
 
     def with_status(self, status: str) -> list[ModelItem]:
         return [item for item in self.items.values() if item.status == status]
@@ -121,6 +123,45 @@ class QueueModel:
             running[chosen.workspace_id] += 1
             claimed.append(chosen.id)
         return claimed
+
+    def may_start(self, item: ModelItem, kinds: Mapping[str, WorkKind[Payload]]) -> bool:
+        """Return whether an item is runnable, and its kind's order and limits allow a claim now."""
+        kind = kinds[item.item.kind]
+
+        def has_capacity(limit: Limit | WorkKind[Payload], names: Container[str], *, is_keyed: bool) -> bool:
+            group = {
+                other.id
+                for other in self.items.values()
+                if other.workspace_id == item.workspace_id
+                and other.item.kind in names
+                and (not is_keyed or other.item.limit_key == item.item.limit_key)
+            }
+            running = sum(other.id in group for other in self.with_status("running"))
+            starts = sum(each.ref.id in group for each in self.issued[self.expired_starts :])
+            is_full = limit.concurrency is not None and running >= limit.concurrency
+            return not is_full and (limit.rate is None or starts < int(limit.rate.split("/")[0]))
+
+        first = next(  # `items` is in the order of enqueuing.
+            (
+                other
+                for other in self.items.values()
+                if (other.workspace_id, other.item.kind, other.item.limit_key)
+                == (item.workspace_id, kind.name, item.item.limit_key)
+                and other.status in {"pending", "runnable", "running"}
+            ),
+            None,
+        )
+        return (
+            item.status == "runnable"
+            and (first is item or not kind.ordered)
+            and has_capacity(kind, [kind.name], is_keyed=True)
+            and all(
+                has_capacity(
+                    limit, [name for name in kinds if limit in kinds[name].limits], is_keyed=limit.per_key
+                )
+                for limit in kind.limits
+            )
+        )
 
     def expire_leases(self, *, is_long: bool) -> None:
         """Expire all leases. One long silence or two short ones also exceed the grace period."""

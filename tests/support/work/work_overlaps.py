@@ -60,7 +60,7 @@ def item_operations(target: ModelItem, worker: str) -> dict[str, QueueOperation[
     workspace_id, selector, dependent = (
         target.workspace_id,
         ItemSelector(ids=(target.id,)),
-        item(after=(target.id,)),
+        item(after=(target.id,), limit_key=target.item.limit_key),
     )
 
     def is_added(model: QueueModel, results: list[EnqueueResult], _: set[UUID]) -> bool:

@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import BaseModel, Field
 
-from runlane_sdk import InvalidInput, Payload, WorkKind, current_context, handler, task, testing
+from runlane_sdk import InvalidInput, Limit, Payload, WorkKind, current_context, handler, task, testing
 from runlane_sdk.handlers import find_handlers
 from runlane_sdk.rest import parse_sse
 from runlane_sdk.testing import InlineQueue
@@ -165,6 +165,10 @@ def test_follow_ups_run_on_request(runlane_queue: InlineQueue) -> None:
     [
         ({"per": "c", "concurrency": 1}, "one of its parameters"),
         ({"per": "a"}, "no limit"),
+        ({"ordered": True}, "Set per="),
+        ({"limits": Limit(name="a", rate="1/day", per_key=True)}, "Set per="),
+        ({"ordered": True, "per": "a", "concurrency": 2}, "Remove concurrency=2"),
+        ({"limits": [Limit(name="a", rate="1/day"), Limit(name="a", rate="1/hour")]}, "its own name"),
         ({"rate": "fast"}, "minute"),
         ({"cron": "@daily"}, "a default"),
         ({"on": "job.failed"}, "one required"),
@@ -174,6 +178,14 @@ def test_follow_ups_run_on_request(runlane_queue: InlineQueue) -> None:
 def test_unusable_options_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidInput, match=message):
         task(name="a", **options)(lambda a, b: None)
+
+
+def test_key_can_be_a_field_of_a_model() -> None:
+    def ship(order: Order) -> None: ...
+
+    assert task(name="a", per="order.day", ordered=True)(ship).kind.concurrency == 1
+    with pytest.raises(InvalidInput, match=r"\['id', 'day'\]"):
+        task(name="a", per="order.date", ordered=True)(ship)
 
 
 def test_unusable_functions_are_rejected() -> None:
