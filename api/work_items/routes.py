@@ -225,6 +225,7 @@ def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mappin
         run_after=item.run_after,
         delay_s=item.delay_s,
         after=tuple(item.after),
+        queue=item.queue,
         provenance=provenance,
     )
 

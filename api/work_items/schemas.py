@@ -127,6 +127,7 @@ class NewWorkItem(RequestModel):
         description="Like `release_key`, but replace an unclaimed item's payload and wait these seconds.",
     )
     source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
+    queue: QueueName | None = Field(None, description="Overrides the kind's queue.")
     priority: int | None = Field(
         None,
         ge=PRIORITIES.start,

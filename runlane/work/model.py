@@ -235,6 +235,7 @@ def build_item(
     kind: AnyKind,
     payload: str,
     *,
+    queue: str | None = None,
     priority: int | None = None,
     delay_s: float = 0,
     debounce_s: float | None = None,
@@ -245,7 +246,7 @@ def build_item(
     """Build a work item from its validated JSON payload. `fields` are the other fields of `NewItem`."""
     return NewItem(
         kind.name,
-        kind.queue,
+        queue or kind.queue,
         kind.priority if priority is None else priority,
         payload,
         has_default_priority=priority in (None, kind.priority),

@@ -288,6 +288,14 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
     )
 
 
+async def find_by_key(conn: Connection, workspace_id: UUID, key: str) -> list[UUID]:
+    """Return the id of the item that holds an idempotency key, or an empty list."""
+    item = work_items.c
+    return await query.fetch_values(
+        conn, select(item.id).where(item.workspace_id == workspace_id, item.key == key)
+    )
+
+
 async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, Any]:
     """Read a work item's payload, result, attempts and other details, even if the item is archived."""
     # One statement reads both the active and the archive table, because the item may move at any time.

@@ -58,6 +58,7 @@ ENQUEUE: Final = Function("work.enqueue", list[FollowUpSpec], list[tuple[UUID, b
 """Returns the id and `is_new` of each item."""
 CANCEL: Final = Function("work.cancel", UUID, bool)
 GET_ITEM: Final = Function("work.get_item", UUID, WorkItem)
+FIND_KEY: Final = Function("work.find_key", str, list[UUID])
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -73,6 +74,7 @@ class EnqueueOptions(TypedDict, total=False):
     release_key: ReleaseKey
     debounce: timedelta
     source: str
+    queue: str
     priority: int
     delay: timedelta
 
@@ -225,6 +227,14 @@ class Client(RestClient):
         if self._uses_worker:
             return call_worker(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
         return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
+
+    def find_item(self, key: str) -> WorkItem | None:
+        """Return the item that holds an idempotency key, if there is one."""
+        if self._uses_worker:
+            ids = call_worker(FIND_KEY, key)
+        else:
+            ids = [UUID(str(each["id"])) for each in self.items("/v1/work-items", {"key": key}, 1)]
+        return self.get_item(ids[0]) if ids else None
 
     def get_status(self, item_id: UUID | str) -> str:
         return self.get_item(item_id).status

@@ -14,7 +14,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from runlane_sdk.errors import InvalidInput
-from runlane_sdk.kinds import PRIORITIES, Payload, WorkKind
+from runlane_sdk.kinds import PRIORITIES, QUEUE_NAME, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged, require_unmasked
 from runlane_sdk.tracing import current_traceparent
 
@@ -142,6 +142,8 @@ class FollowUpOptions:
     """
     debounce: timedelta | None = None
     """Like `release_key=True`, but each call replaces the waiting item's payload and restarts this delay."""
+    queue: str | None = None
+    """Defaults to the kind's queue."""
     priority: int | None = None
     """Defaults to the kind's priority."""
     delay: timedelta = timedelta(0)
@@ -307,6 +309,8 @@ def _option_errors(options: FollowUpOptions) -> dict[str, str]:
     for name, text in (("key", options.key), ("source", options.source)):
         if text is not None and not (1 <= len(text) <= MAX_KEY_LENGTH and text.isprintable()):
             errors[name] = f"The {name} must have 1 to {MAX_KEY_LENGTH} printable characters."
+    if options.queue is not None and not re.fullmatch(QUEUE_NAME, options.queue):
+        errors["queue"] = f"The queue {options.queue!r:.80} must match {QUEUE_NAME}."
     if options.priority is not None and options.priority not in PRIORITIES:
         errors["priority"] = f"The priority must be from {PRIORITIES[0]} to {PRIORITIES[-1]}."
     for name, delay in (("delay", options.delay), ("debounce", options.debounce)):

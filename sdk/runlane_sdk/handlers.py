@@ -244,13 +244,14 @@ def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], W
     return bind
 
 
-def find_handlers(modules: Iterable[str]) -> dict[str, WorkHandler[Any]]:
+def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict[str, WorkHandler[Any]]:
     """Import `modules` and return their work item handlers, keyed by the name of the kind that they handle.
 
     A handler is found if it is a module-level variable, or an element of a module-level list or tuple.
 
     Raises:
-        InvalidInput: A module has no handler (`kind.no_handler`), or a kind has two (`kind.duplicate`).
+        InvalidInput: A module has no handler, unless `may_be_empty` (`kind.no_handler`), or a kind has two
+            (`kind.duplicate`).
     """
     handlers: dict[str, WorkHandler[Any]] = {}
     places: dict[str, str] = {}
@@ -261,7 +262,7 @@ def find_handlers(modules: Iterable[str]) -> dict[str, WorkHandler[Any]]:
             for member in (value if type(value) in (list, tuple) else [value])
             if issubclass(type(member), WorkHandler)  # isinstance() would evaluate lazy proxies.
         ]
-        if not found:
+        if not found and not may_be_empty:
             detail = f"Module {module} has no handlers. Define or import a @task function in it."
             raise InvalidInput(detail, code="kind.no_handler")
         for place, member in found:

@@ -44,7 +44,7 @@ from runlane_sdk.effects import (
 )
 from runlane_sdk.errors import PermanentError, TransientError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
-from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, KindSpec, Payload
+from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, QUEUE_NAME, KindSpec, Payload
 from runlane_sdk.tracing import TRACEPARENT
 
 PROTOCOL_VERSION: Final = 6
@@ -200,6 +200,7 @@ class FollowUpSpec(Payload):
     kind: str
     function: Annotated[str, Field(max_length=MAX_FUNCTION_LENGTH)] = ""
     priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])] | None  # None for the kind's.
+    queue: Annotated[str, Field(pattern=QUEUE_NAME)] | None = None
     payload: JsonText
     key: Text | None
     release_key: ReleaseKey = False
@@ -301,6 +302,7 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
         kind=kind.name,
         function=kind.function,
         priority=kind.priority if options.priority is None else options.priority,
+        queue=options.queue,
         payload=follow_up.payload,
         key=options.key,
         release_key=options.release_key,

@@ -18,11 +18,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 PROBES = """
 import os, sentry_sdk
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, connections
 from runlane_sdk import task
 
 @task
 def query():
+    connections["pooled"].cursor().execute("SELECT")
     return os.getpid(), connection.cursor().execute("SELECT pg_backend_pid()").fetchone()[0]
 
 @task
@@ -42,6 +43,7 @@ URL = json.load(open(".runlane/environment.json"))["RUNLANE_DATABASE_URL"]
 OPTIONS = psycopg.conninfo.conninfo_to_dict(URL)
 DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "NAME": OPTIONS["dbname"],
                         "OPTIONS": OPTIONS, "CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True}
+DATABASES["pooled"] = DATABASES["default"] | {"OPTIONS": OPTIONS | {"pool": True}, "CONN_MAX_AGE": 0}
 """
 DRIVER = """
 import contextlib, gzip, http.server, json, os, queue, subprocess, sys, threading, time
@@ -85,8 +87,9 @@ finally:
     worker.wait()
 """
 RUN_PROBES = """
-.venv/bin/pip install "psycopg[binary]"
+.venv/bin/pip install "psycopg[binary,pool]" django-tasks pytest
 DJANGO_SETTINGS_MODULE=probe_settings .venv/bin/python driver.py "$RUNLANE/.venv/bin/runlane"
+DJANGO_SETTINGS_MODULE=backend_settings .venv/bin/python -m pytest -q backend_checks.py
 """
 
 
@@ -119,7 +122,8 @@ def test_fastapi_example(tmp_path: Path) -> None:
     assert "1 passed" in run_readme("fastapi", tmp_path)
 
 
-def test_django_example_with_sentry_and_lost_connections(tmp_path: Path) -> None:
+def test_django_example_with_sentry_lost_connections_and_tasks_backend(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "tests/e2e/django_tasks_project", tmp_path, dirs_exist_ok=True)
     for name, source in {"probes": PROBES, "probe_settings": PROBE_SETTINGS, "driver": DRIVER}.items():
         (tmp_path / f"{name}.py").write_text(source)
 

@@ -11,7 +11,7 @@ from runlane.work.enqueue import enqueue
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.registry import load_kinds
 from runlane.work.runner.in_flight import follow_up_items
-from runlane_sdk.client import CANCEL, ENQUEUE, GET_ITEM
+from runlane_sdk.client import CANCEL, ENQUEUE, FIND_KEY, GET_ITEM
 from runlane_sdk.effects import to_json
 from runlane_sdk.handlers import GET_RESULTS
 from runlane_sdk.models import WorkItem
@@ -21,6 +21,7 @@ from runlane_sdk.protocol import FollowUpSpec
 def register(functions: WorkerFunctions) -> None:
     functions.add_function(ENQUEUE, _enqueue)
     functions.add_function(GET_ITEM, _get_item)
+    functions.add_function(FIND_KEY, _find_key)
     functions.add_function(GET_RESULTS, _get_results)
     functions.add_function(CANCEL, _cancel)
 
@@ -47,6 +48,11 @@ async def _cancel(context: CallContext, item_id: UUID) -> bool:
 async def _get_results(context: CallContext, offset: int) -> list[tuple[str, Any]]:
     async with context.pool.acquire() as conn:
         return await queries.list_dependency_results(conn, context.workspace_id, context.item_id, offset)
+
+
+async def _find_key(context: CallContext, key: str) -> list[UUID]:
+    async with context.pool.acquire() as conn:
+        return await queries.find_by_key(conn, context.workspace_id, key)
 
 
 async def _get_item(context: CallContext, item_id: UUID) -> WorkItem:

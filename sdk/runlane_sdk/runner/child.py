@@ -371,7 +371,8 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
     if config["is_application"]:
         _add_to_path(os.getcwd())
         django.set_up()
-    handlers = find_handlers(config["modules"])
+    handlers = django.find_handlers(config["modules"])
+    handlers |= find_handlers(config["modules"], may_be_empty=bool(handlers))
     django.add_hooks()
     return handlers
 

@@ -3,9 +3,11 @@
 import os
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.hooks import HOOKS
 
 _SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
@@ -22,9 +24,30 @@ def set_up() -> None:
         django.setup()
 
 
+def _is_set_up() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+
+
+def find_handlers(modules: Sequence[str]) -> dict[str, WorkHandler[Any]]:
+    """Return handlers for the project's Django tasks, if its `TASKS` setting has Runlane's backend."""
+    if not _is_set_up():
+        return {}
+    from django.conf import settings
+    from django.utils.module_loading import import_string
+
+    backends = getattr(settings, "TASKS", None)
+    for each in backends.values() if isinstance(backends, dict) else ():
+        if (
+            isinstance(each, dict) and "BACKEND" in each
+        ):  # Before Django 6, the setting may mean something else.
+            import_string(each["BACKEND"])
+    backend = sys.modules.get("runlane_sdk.django")
+    return backend.find_handlers(modules) if backend else {}
+
+
 def add_hooks() -> None:
     """If Django is set up, replace old database connections around each attempt, as it does for requests."""
-    if "django.apps" not in sys.modules or not sys.modules["django.apps"].apps.ready:
+    if not _is_set_up():
         return
     from asgiref.sync import sync_to_async
     from django import db

@@ -52,7 +52,7 @@ def find_distribution(name: str) -> str:
     """Return the distribution of an imported name, or its first part if it is not installed."""
     while name not in map_installed_modules() and "." in name:
         name = name.rpartition(".")[0]
-    return map_installed_modules().get(name, name)
+    return map_installed_modules().get(name, canonicalize_name(name))
 
 
 @pytest.mark.parametrize(
