@@ -78,7 +78,7 @@ async def get_host_source(access: ReadTargets, host_source_id: SourceId) -> Host
 async def list_source_records(
     access: ReadTargets, host_source_id: SourceId, query: Annotated[RecordQuery, Query()]
 ) -> PageOf[SourceRecord]:
-    """List the records of a source's last complete sync, sorted by `created_at` or `name`."""
+    """List the records of a source's last stored sync, sorted by `created_at` or `name`."""
     await service.get_source(access.conn, access.workspace_id, host_source_id)
     page = await marks.list_records(access.conn, access.workspace_id, host_source_id, query.mark, query.page)
     return PageOf[SourceRecord].model_validate(page)

@@ -106,9 +106,7 @@ def _print_sync(client: ApiClient, source: Json, *, wait: bool, as_json: bool) -
         time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))
         source = client.get(f"{PATH}/{source['id']}")
     if source["status"] == "failed":
-        raise CommandError(
-            f"The sync of {name} failed and changed nothing. {source['error']}", ExitCode.RUN_FAILED
-        )
+        raise CommandError(f"The sync of {name} failed. {source['error']}", ExitCode.RUN_FAILED)
     text = f"Source {name} lists {source['hosts']} hosts. {source['warning'] or ''}".strip()
     print_result(source, text if wait else f"Queued a sync of {name}.", as_json=as_json)
     if wait and source["outside"]:
@@ -143,7 +141,7 @@ def list_records(
     sort: Sort = "name",
     as_json: JsonFlag = False,
 ) -> None:
-    """List the records of a source's last complete sync."""
+    """List the records of a source's last stored sync."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, source)}/records"
     print_list(Listing(path, RECORD_COLUMNS, limit, sort, as_json), {"mark": mark} if mark else {})

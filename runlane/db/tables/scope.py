@@ -132,7 +132,7 @@ sources = table(
     tenant_fk("network_id", "internal_networks"),
 )
 
-# A zone, DNS record or host that a source listed in its last complete sync.
+# A zone, DNS record or host that a source listed in its last stored sync.
 source_records = table(
     "source_records",
     uuid_pk(),

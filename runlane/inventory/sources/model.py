@@ -21,6 +21,8 @@ HOST: Final = "HOST"
 """The type of a name or address that is listed without a DNS record."""
 ADDRESS: Final = "ADDRESS"
 """The type of a cloud account's public address. Its value is the region."""
+UNREADABLE: Final = "UNREADABLE"
+"""The type of a malformed record. Its value says where it is and what is wrong."""
 
 _HOST_TYPES: Final = frozenset({"A", "AAAA", "CNAME", "ALIAS", "LUA", HOST, ADDRESS})
 _DELEGATION_TYPES: Final = frozenset({"NS", "DNAME"})
@@ -78,11 +80,12 @@ class Inventory:
     """The normalized records of a source that matter for scanning.
 
     Each record maps to whether it is an alias for a name that its own source shows not to exist. `skipped`
-    has the names that are not valid host names.
+    has the names that are not valid host names. If `unreadable` describes any record, the list is partial.
     """
 
     records: Mapping[Record, bool]
     skipped: list[str]
+    unreadable: list[str]
 
 
 def fail(detail: str) -> PermanentError:
@@ -105,7 +108,10 @@ def normalize(text: str) -> str:
 def build_inventory(listed: Iterable[Record]) -> Inventory:
     """Keep the zones and the records of hosts. Names such as `_dmarc` are not hosts (RFC 8552)."""
     records, delegated, skipped = set(), set(), set()
+    unreadable = []
     for text, kind, value in listed:
+        if kind == UNREADABLE:
+            unreadable.append(value)
         if kind not in (ZONE, *_HOST_TYPES, *_DELEGATION_TYPES) or _is_service_name(text):
             continue
         try:
@@ -121,7 +127,7 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     names = {each.name for each in records if each.type != ZONE}
 
     def is_missing(name: str) -> bool:
-        if name in names or _is_service_name(name) or parse_address(name):
+        if unreadable or name in names or _is_service_name(name) or parse_address(name):
             return False
         for parent in containing_values(name):
             if (parent != name and f"*.{parent}" in names) or (parent, "DNAME") in delegated:
@@ -133,7 +139,7 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     is_dangling = {
         each: each.type in ("CNAME", "ALIAS") and is_missing(each.value) for each in sorted(records)
     }
-    return Inventory(is_dangling, sorted(skipped))
+    return Inventory(is_dangling, sorted(skipped), unreadable)
 
 
 def _is_service_name(name: str) -> bool:

@@ -68,7 +68,7 @@ class Provider:
         content = self.file
         if content is None:
             content = await downloads.download(self.url, self.policy, self.ca_file, MAX_FILE_BYTES)
-        return content.decode("utf-8-sig", errors="replace")
+        return zone_files.decode(content)
 
     def select_zones(self, available: Iterable[tuple[str, ItemT]]) -> list[tuple[str, ItemT]]:
         """Return the `(name, item)` pairs of the chosen zones, or else of all but reverse zones."""

@@ -56,7 +56,7 @@ class NewSource:
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """A source. The counts and `warning` describe the last complete sync, which ended at `synced_at`."""
+    """A source. The counts and `warning` include a partial sync, and `synced_at` does not."""
 
     id: UUID
     workspace_id: UUID

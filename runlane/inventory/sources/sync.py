@@ -51,6 +51,7 @@ from runlane.workspaces.secrets import decrypt_secrets
 
 READ_TIMEOUT_S: Final = 1_500
 STATEMENT_TIMEOUT_S: Final = 300
+MAX_REPORTED_RECORDS: Final = 5
 
 READERS: Final[Mapping[SourceKind, providers.Reader]] = {
     SourceKind.ZONE_FILE: providers.read_zone_file,
@@ -72,7 +73,8 @@ WHEN NOT MATCHED THEN
   INSERT (workspace_id, source_id, name, type, value, is_dangling, is_outside, path)
   VALUES ($1, $2, n.name, n.type, n.value, n.is_dangling, n.is_outside, runlane_path($8, n.name))
 WHEN MATCHED AND (r.is_released OR r.is_dangling <> n.is_dangling OR r.is_outside <> n.is_outside) THEN
-  UPDATE SET is_released = false, is_dangling = n.is_dangling, is_outside = n.is_outside
+  UPDATE SET is_released = false, is_outside = n.is_outside,
+    is_dangling = CASE WHEN $9 THEN n.is_dangling ELSE r.is_dangling END
 """
 _REMOVE_RECORDS: Final = f"""
 WITH unlisted AS (
@@ -162,6 +164,7 @@ class SourceSyncer:
 
 async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> None:
     await conn.execute(f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT_S}s'")
+    is_complete = not inventory.unreadable
     hosts: dict[str, dict[str, list[str]]] = {}
     for record in inventory.records:
         if record.is_host:
@@ -170,7 +173,7 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
                 values.setdefault(record.type, []).append(record.value)
     if source.create_targets:
         await _create_targets(conn, source, inventory)
-    listing = Listing(source.id, source.name, hosts, True, source.network_id)
+    listing = Listing(source.id, source.name, hosts, is_complete, source.network_id)
     result = await record_listing(conn, source.workspace_id, listing)
     await _store_records(conn, source, inventory, set(result.outside))
     if source.kind is SourceKind.AWS_ADDRESSES:
@@ -179,10 +182,10 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
     await service.end_sync(
         conn,
         source,
-        EVENT_CATALOG.integration.sync.completed,
-        error=None,
+        EVENT_CATALOG.integration.sync.completed if is_complete else EVENT_CATALOG.integration.sync.failed,
+        error=None if is_complete else _describe_partial_sync(inventory.unreadable),
         warning=f"Skipped {len(skipped)} invalid names, such as {skipped[0]}." if skipped else None,
-        synced_at=query.clock_timestamp(),
+        synced_at=query.clock_timestamp() if is_complete else source.synced_at,
         hosts=len(hosts),
         outside=len(result.outside),
     )
@@ -192,15 +195,27 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
 async def _store_records(
     conn: Connection, source: SourceRow, inventory: Inventory, outside: set[str]
 ) -> None:
-    key = (source.workspace_id, source.id)
-    columns = [[record[index] for record in inventory.records] for index in range(len(Record._fields))]
+    key, is_complete = (source.workspace_id, source.id), not inventory.unreadable
+    records = [each for each in inventory.records if is_complete or each.type != ZONE]
+    columns = [[record[index] for record in records] for index in range(len(Record._fields))]
     flags = (
-        list(inventory.records.values()),
-        [each.is_host and each.name in outside for each in inventory.records],
+        [inventory.records[each] for each in records],
+        [each.is_host and each.name in outside for each in records],
     )
-    await conn.execute(_REMOVE_RECORDS, *key, *columns, source.regions, timeout=STATEMENT_TIMEOUT_S)
-    await conn.execute(_ADD_RECORDS, *key, *columns, *flags, source.network_id, timeout=STATEMENT_TIMEOUT_S)
+    if is_complete:
+        await conn.execute(_REMOVE_RECORDS, *key, *columns, source.regions, timeout=STATEMENT_TIMEOUT_S)
+    await conn.execute(
+        _ADD_RECORDS, *key, *columns, *flags, source.network_id, is_complete, timeout=STATEMENT_TIMEOUT_S
+    )
     await analyze_outgrown_tables(conn)
+
+
+def _describe_partial_sync(unreadable: list[str]) -> str:
+    shown = unreadable[:MAX_REPORTED_RECORDS]
+    return (
+        f"Added the valid records and removed none. Correct or delete the others ({len(shown)} of "
+        f"{len(unreadable):,} shown). {' '.join(shown)}"
+    )
 
 
 async def _create_targets(conn: Connection, source: SourceRow, inventory: Inventory) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.inventory.sources.model import build_inventory
-from runlane.inventory.sources.zone_files import parse_list, parse_zone
+from runlane.inventory.sources.zone_files import decode, parse_list, parse_zone
 
 SOA = "SOA ns.corp.test. admin.corp.test. (1 60\n 60 60 60)"
 
@@ -24,6 +24,42 @@ def test_notations_of_a_zone_give_the_same_records(text: str, origin: str | None
     assert list(records) == [("corp.test", "SOA", ""), ("www.corp.test", "A", "192.0.2.1")]
 
 
+def test_vendor_records_are_read() -> None:
+    text = "@ 600 IN A Parked\npc7 [AGE:3636304] 1200 A 192.0.2.7\n@ 0 WINS L2 C900 (\n 192.0.2.8 )\n"
+
+    inventory = build_inventory(parse_zone(text + "shop 60 IN ALIAS vendor.test ; cdn", "corp.test"))
+
+    assert not inventory.unreadable
+    assert list(inventory.records) == [
+        ("corp.test", "HOST", ""),
+        ("pc7.corp.test", "A", "192.0.2.7"),
+        ("shop.corp.test", "ALIAS", "vendor.test"),
+    ]
+
+
+@pytest.mark.parametrize(
+    "record", ["db A 192.0", "db A", "db URL x", 'db TXT "a', "db X (\n\n 1 )", "d..b A"]
+)
+def test_invalid_record_costs_only_itself(record: str) -> None:
+    text = f"@ {SOA}\n{record}\nwww CNAME db\n{record}"
+
+    inventory = build_inventory(parse_zone(text, "corp.test"))
+
+    assert inventory.records == {
+        ("corp.test", "SOA", ""): False,
+        ("www.corp.test", "CNAME", "db.corp.test"): False,
+    }
+    first, _ = inventory.unreadable
+    assert first.startswith(f"Line 3 of the zone file is invalid: {record.splitlines()[0]!r}")
+
+
+def test_utf16_needs_a_byte_order_mark() -> None:
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
+        assert decode("\ufeffa.test".encode(encoding)) == "a.test"
+    with pytest.raises(Invalid, match="Save it as UTF-8"):
+        decode("a.test".encode("utf-16-le"))
+
+
 def test_apex_alias_and_generated_names_are_hosts() -> None:
     text = f"@ {SOA}\n@ NS ns\n@ CNAME site.vendor.test.\n$GENERATE 1-2 h$ A 192.0.2.$\n*.dev A 192.0.2.9\n"
 
@@ -38,7 +74,7 @@ def test_apex_alias_and_generated_names_are_hosts() -> None:
         ("www A 192.0.2.1\n", "zone's name is unknown"),
         ("www.dev A 192.0.2.1\n", "zone's name is unknown"),
         ("$INCLUDE /etc/passwd\n", "INCLUDE"),
-        ("a.test. A 192.0.2.1\nb.test. A 192.0\n", "Line 2 "),
+        ("a.test. A 192.0.2.1\n$ORIGIN b..test.\n", "Line 2 "),
         ("a.test. SOA ns. admin. (1 60", "unbalanced parentheses"),
         ("<html>\n", "Line 1 "),
     ],

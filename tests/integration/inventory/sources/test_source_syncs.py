@@ -77,6 +77,20 @@ async def test_removing_a_record_or_a_source_keeps_the_hosts(sources: SourceHarn
     assert not await pool.fetch("SELECT FROM asset_origins WHERE kind = 'source' AND withdrawn_at IS NULL")
 
 
+async def test_partial_sync_adds_records_and_removes_none(sources: SourceHarness, pool: Pool) -> None:
+    await sources.upload("zone_file", ZONE, create_targets=True)
+
+    source = await sources.upload("zone_file", ZONE.replace("www A", "www URL") + "new CNAME www\n")
+
+    assert source["status"] == "failed"
+    assert "Line 3 " in str(source["error"])
+    assert {"new.corp.test", "www.corp.test"} <= set(await sources.list_names(source))
+    assert "new.corp.test" in await sources.list_hosts()
+    assert await sources.list_names(source, mark="dangling") == ["old.corp.test"]
+    assert not await pool.fetch("SELECT FROM asset_origins WHERE withdrawn_at IS NOT NULL")
+    assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'integration.sync.failed'") == 1
+
+
 async def test_marks_need_evidence(sources: SourceHarness, pool: Pool) -> None:
     live = ["shadow.corp.test", "x.apps.corp.test", "www.other.test", "93.184.216.34", "93.184.216.36"]
     for target in ("corp.test", "other.test", "93.184.216.32/29"):
@@ -219,7 +233,9 @@ async def test_commands_and_console_sync_through_a_queue_worker(
     (tmp_path / "bad").write_text(ZONE + "db A 1.2.3\n")
 
     assert "3 of them are in no target" in await run("set dns --kind zone_file --file good")
-    assert "changed nothing. Line 7 of the zone file" in await run("set dns --kind zone_file --file bad", 7)
+    assert "Line 7 of the zone file is invalid: 'db A 1.2.3'" in await run(
+        "set dns --kind zone_file --file bad", 7
+    )
     assert "The zone has no address or alias for removed.corp.test." in await run(
         "records dns --mark dangling"
     )
