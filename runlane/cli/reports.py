@@ -14,6 +14,7 @@ from runlane.reports.formats import ReportFormat
 MAX_SUBJECTS: Final = 10
 """Hosts to print per reason for not being scanned."""
 
+MAX_LOCATION_NAMES: Final = 2
 MAX_EQUAL_ROWS: Final = 3
 """Rows that differ only in their location become one row if there are more than this."""
 
@@ -132,9 +133,11 @@ def print_report(report: Json) -> None:
     exposures = [row for row in findings if row["verdict"]]
     diff = get_field(report, "diff", Json)
     changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
+    scanned = {row["value"] for row in get_field(report, "hosts", list[Json])}
+    located = [row | {"location": _describe_location(row, scanned)} for row in _group_upgrades(report)]
     for heading, rows, columns in (
         ("Services", _group_equal(services, SERVICE_COLUMNS, "host"), SERVICE_COLUMNS),
-        ("Findings", _group_equal(_group_upgrades(report), _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
+        ("Findings", _group_equal(located, _FINDING_COLUMNS, "location"), _FINDING_COLUMNS),
         ("Changes since the last run", _group_equal(changes, CHANGE_COLUMNS, "location"), CHANGE_COLUMNS),
     ):
         if rows:
@@ -163,6 +166,21 @@ def print_report(report: Json) -> None:
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
     for warning in get_field(report, "warnings", list[str]):
         print(f"warning: {escape_controls(warning)}")
+
+
+def _describe_location(finding: Json, scanned: set[object]) -> str:
+    """Add a finding's addresses and other hosts to its location, the `scanned` hosts first."""
+    addresses = [each for each in get_field(finding, "addresses", list[str]) if each != finding["host"]]
+    hosts = get_field(finding, "hosts", list[str])
+    others = [each for each in hosts if each != finding["host"] and each not in addresses]
+    others.sort(key=lambda each: each not in scanned)
+    unlisted = get_field(finding, "host_count", int) - len(hosts)
+    notes = []
+    for word, names, hidden in (("on", addresses, 0), ("also", others, unlisted)):
+        if names:
+            more = len(names[MAX_LOCATION_NAMES:]) + hidden
+            notes.append(f"{word} {', '.join(names[:MAX_LOCATION_NAMES])}" + (f" +{more}" if more else ""))
+    return str(finding["location"]) + (f" ({'; '.join(notes)})" if notes else "")
 
 
 def _group_upgrades(report: Json) -> list[Json]:

@@ -8,7 +8,7 @@ import pytest
 from runlane.cli.client import Json
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column
-from runlane.cli.reports import _group_equal
+from runlane.cli.reports import _describe_location, _group_equal
 from runlane.cli.scan import exit_code
 from runlane.cli.scan_request import parse_request
 from runlane.core.csv_cells import csv_cell
@@ -82,6 +82,28 @@ def test_exclusions_are_recognized_by_their_form() -> None:
 def test_exclusion_that_would_match_nothing_is_refused(text: str) -> None:
     with pytest.raises(CommandError, match="Invalid --exclude"):
         parse_request(["a.test"], exclude=[text])
+
+
+@pytest.mark.parametrize(
+    ("hosts", "count", "addresses", "expected"),
+    [
+        (["::1"], 1, ["::1"], "here"),
+        (["a", "::1"], 2, ["::1"], "here (on ::1)"),
+        (["a", "b", "c", "scanned"], 10, ["192.0.2.1"], "here (on 192.0.2.1; also scanned, b +7)"),
+    ],
+)
+def test_location_names_addresses_and_other_hosts(
+    hosts: list[str], count: int, addresses: list[str], expected: str
+) -> None:
+    row: Json = {
+        "location": "here",
+        "host": hosts[0],
+        "hosts": hosts,
+        "host_count": count,
+        "addresses": addresses,
+    }
+
+    assert _describe_location(row, {"scanned"}) == expected
 
 
 def test_equal_rows_are_grouped() -> None:
