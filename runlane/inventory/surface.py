@@ -1,5 +1,7 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Queries for the shape of the inventory: a target's tree of hosts, where services listen, and changes."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,6 +15,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
+from runlane.inventory.counts import IS_COUNTED, Counts
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.queries import AssetRow, InventoryFilter, resolve_filter, select_assets
 
 
@@ -25,11 +29,18 @@ class Listener:
     port: int
     protocol: str
     service: str | None
+    scheme: str | None
+    address: Address | None
+    """The address that was scanned last."""
     is_open: bool
     addresses: list[Address]
     """Those of the host's current addresses on which the port is open."""
     screenshot_id: UUID | None
     """The latest screenshot."""
+
+    def is_identified_on(self, address: str) -> bool:
+        """Return whether the service's software was seen on this one of its addresses. Others may differ."""
+        return len(self.addresses) <= 1 or str(self.address) == address
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +56,7 @@ class SurfaceChange:
 
 
 _LISTENER: Final = """
-SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, coalesce(s.scheme, s.service) AS service,
+SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, s.service, s.scheme, s.address,
   s.closed_at IS NULL AS is_open,
   ARRAY(SELECT address FROM asset_addresses d
         WHERE d.workspace_id = $1 AND d.asset_id = s.asset_id AND (d.address = s.address OR EXISTS (
@@ -63,6 +74,14 @@ ORDER BY s.port, s.protocol
 _ADDRESSES: Final = """
 SELECT id, ARRAY(SELECT address FROM asset_addresses WHERE workspace_id = $1 AND asset_id = a.id ORDER BY 1)
 FROM unnest($2::uuid[]) AS a (id)
+"""
+
+_OPEN_ON_ADDRESS: Final = f"""
+SELECT a.id, v.effective_severity, count(DISTINCT v.id)
+FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v
+WHERE l.status = 'open' AND {IS_COUNTED}
+  AND coalesce(l.address = $3::text::inet, l.service_id = ANY($4::uuid[]) OR l.service_id IS NULL)
+GROUP BY 1, 2
 """
 
 # Every address of a scanned range is a host, whether or not anything responds there.
@@ -113,6 +132,25 @@ async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequenc
     """List the open services of hosts by port."""
     found = await query.fetch_all(conn, _LISTENER.format("asset_id"), Listener, workspace_id, host_ids)
     return [each for each in found if each.is_open]
+
+
+async def summarize_address(
+    conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID], address: str
+) -> tuple[Counts, dict[UUID, list[int]]]:
+    """Return the counts of open findings and the open ports that each host has on one address.
+
+    A finding without an address counts wherever its port is open, and everywhere if it has no port.
+    """
+    listeners = await list_listeners(conn, workspace_id, host_ids)
+    here = {each.id: each for each in listeners if address in map(str, each.addresses)}
+    findings: Counts = defaultdict(dict)
+    for key, severity, count in await conn.fetch(
+        _OPEN_ON_ADDRESS, workspace_id, host_ids, address, list(here)
+    ):
+        findings[key][severity] = count
+    return findings, {
+        key: sorted({each.port for each in here.values() if each.host_id == key}) for key in host_ids
+    }
 
 
 async def get_listeners(

@@ -55,6 +55,7 @@ from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Scope
 
 _SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology", "mark")
+_IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
 
@@ -112,14 +113,24 @@ CERTIFICATE_COLUMNS: Final = (
 )
 
 
-async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Column]:
+async def load_host_columns(
+    context: Context, hosts: Sequence[Host], address: str | None = None
+) -> list[Column]:
+    """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
     scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
-    findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
+    if address:
+        findings, ports = await surface.summarize_address(*scope, address)
+    else:
+        findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
+    only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*scope), await surface.get_addresses(*scope)
 
     def link_ports(host: Host) -> Chips:
         return Chips(
-            [Link(str(port), f"/inventory/services?host_id={host.id}&port={port}") for port in ports[host.id]]
+            [
+                Link(str(port), f"/inventory/services?host_id={host.id}&port={port}{only}")
+                for port in ports[host.id]
+            ]
         )
 
     def describe_status(host: Host) -> Status:
@@ -137,7 +148,7 @@ async def load_host_columns(context: Context, hosts: Sequence[Host]) -> list[Col
         ),
         Column(
             "Open findings",
-            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"),
+            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}"),
             "m",
             sort="risk",
         ),
@@ -348,7 +359,18 @@ async def show_address(context: Context, address: str) -> View:
         path = with_query("/inventory/services", host=address, port=service.port)
         return Link(f"{others}{'+' if found.next else ''} more", path) if others else None
 
-    shown = [services[0] for services in by_port.values()]
+    ids = [each.id for each in found.items]
+    listeners = await surface.get_listeners(context.access.conn, context.access.workspace_id, ids)
+
+    def choose(services: list[Service]) -> Service:
+        """Prefer a name that has the port only here, and omit what was seen on another address."""
+        known = [
+            each for each in services if each.id in listeners and listeners[each.id].is_identified_on(address)
+        ]
+        unknown = services[0].model_copy(update={**dict.fromkeys(_IDENTIFICATION), "technologies": []})
+        return min(known, key=lambda each: len(listeners[each.id].addresses), default=unknown)
+
+    shown = list(map(choose, by_port.values()))
     # The findings of one name would seem to be those of the whole port.
     omitted = ("Address", "Open findings")
     columns = [each for each in await load_service_columns(context, shown) if each.label not in omitted]
@@ -373,7 +395,7 @@ async def _load_names(context: Context, address: str, own: Host | None = None) -
     hosts.sort(key=lambda each: each.value)
     return Table(
         hosts,
-        await load_host_columns(context, hosts),
+        await load_host_columns(context, hosts, address),
         title="Names at this address" if own else "Hosts at this address",
         note="The newest 20." if found.next else "",
         more=Link("All hosts", with_query("/inventory", host=address)),

@@ -143,8 +143,11 @@ async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> lis
     addresses = await surface.get_addresses(*scope)
     services: dict[tuple[UUID, str], list[Link]] = defaultdict(list)
     for each in await surface.list_listeners(*scope):
-        label = f"{each.port}{'/udp' if each.protocol == 'udp' else ''} {each.service or ''}".strip()
+        port = f"{each.port}{'/udp' if each.protocol == 'udp' else ''}"
+        # The scheme may come from any of the addresses.
+        name = each.service if each.addresses[1:] else each.scheme or each.service
         for address in list(map(str, each.addresses)) or [""]:
+            label = f"{port} {name}" if name and each.is_identified_on(address) else port
             services[each.host_id, address].append(Link(label, f"/inventory/services/{each.id}"))
 
     def describe_name(node: _Node) -> Branch:

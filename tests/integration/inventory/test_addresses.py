@@ -202,6 +202,29 @@ async def test_domain_page_has_its_tree_records_and_changes(
     assert records == "A 127.5.0.1"
 
 
+async def test_address_shows_nothing_from_the_other_addresses_of_a_name(
+    api: ApiHarness, caller: Caller, target_id: str
+) -> None:
+    await api.pool.execute(
+        """INSERT INTO ports (workspace_id, asset_id, address, port, protocol, first_seen, last_seen)
+           SELECT workspace_id, asset_id, '127.5.1.1', 80, 'tcp', now(), now() FROM ports
+           WHERE address = '2001:db8:1::1';
+           UPDATE asset_services SET service = 'redis', product = 'Redis' WHERE address = '2001:db8:1::1';
+           UPDATE finding_locations SET address = '2001:db8:1::1'
+           WHERE asset_id = (SELECT id FROM assets WHERE value = 'x.eu.corp.test')"""
+    )
+    async with signed_in(api, caller.workspace_id) as console:
+        first = await console.open("/inventory/addresses/127.5.1.1")
+        second = await console.open("/inventory/addresses/2001:db8:1::1")
+        tree = await console.open(f"/targets/{target_id}?search=x.eu")
+        for link in links_of(second, "[data-label=Ports] a, .counts a"):
+            assert "x.eu.corp.test" in text_of(await console.open(link), "tbody")
+    cells = "[data-label='Open findings'], [data-label=Ports], [data-label=Software]"
+    assert text_of(first, cells) == "None known 22 80 – –"
+    assert text_of(second, cells) == "1 low 80 Redis"
+    assert text_of(tree, ".pairs") == "127.5.1.1 22 80 2001:db8:1::1 80 redis"
+
+
 async def test_names_and_addresses_link_to_each_other(
     api: ApiHarness, caller: Caller, target_id: str
 ) -> None:
