@@ -93,6 +93,7 @@ PAGES: Final = (
     "/inventory/addresses/10.0.0.7",
     "/inventory/addresses/2001:db8::1",
     "/inventory?host=10.0.0.64/26",
+    "/findings?view=list&host=10.0.0.64/26",
     "/inventory?mark=released",
 )
 """Pages that are not one long list. The target has all hosts, and a quarter share the IPv6 address."""

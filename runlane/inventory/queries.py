@@ -544,12 +544,14 @@ def _has_location(*conditions: query.Condition) -> query.Condition:
 
     An open finding does not match by the locations that are clear.
     """
-    place, v = finding_locations.c, vulnerabilities.c
+    place, v, own = finding_locations.c, vulnerabilities.c, vulnerabilities.alias().c
+    # PostgreSQL can start from the hosts only if nothing but equalities refers to the outer query.
+    is_settled = select(own.risk < OPEN_RISK).where(own.id == place.finding_id).scalar_subquery()
     return (
         select(place.id)
         .join_from(finding_locations, assets, _references(finding_locations, "asset_id", assets))
         .where(place.workspace_id == v.workspace_id, place.finding_id == v.id, *conditions)
-        .where((place.status == query.inline("open")) | (v.risk < OPEN_RISK))
+        .where((place.status == query.inline("open")) | is_settled)
         .correlate(vulnerabilities)
         .exists()
     )

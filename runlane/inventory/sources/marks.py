@@ -169,7 +169,7 @@ async def refresh_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collect
 async def list_records(
     conn: Connection, workspace_id: UUID, source_id: UUID, mark: RecordMark | None, page: PageRequest
 ) -> Page[RecordRow]:
-    """List the records of a source's last complete sync, or only those with a mark."""
+    """List the records of a source's last sync, or only those with a mark."""
     record = source_records.c
     statement = select(*query.columns(source_records, RecordRow, host_id=_HOST_ID)).where(
         record.workspace_id == workspace_id, record.source_id == source_id, ~record.is_released
