@@ -28,7 +28,7 @@ MAX_PROGRESS_BYTES: Final = 64 * 1024
 MAX_ERROR_CHARS: Final = 4_000
 _MAX_USAGE_NAME_LENGTH: Final = 100
 _LARGE_EXPONENT: Final = re.compile(r"e\+?1[6-9]\b(?!-)")
-_STRING_OR_LARGE_FLOAT: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|(\d(?:\.\d+)?e\+?1[6-9]\b)')
+_STRING_OR_LARGE_FLOAT: Final = re.compile(r'"(?>[^"\\]|\\.)*+"|(\d(?:\.\d+)?e\+?1[6-9]\b)')
 
 
 class AttemptOutcome(StrEnum):
