@@ -53,11 +53,16 @@ RETURNING id, target_id, value
 """
 
 _ADD_FINDING: Final = """
-INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, first_seen,
-                             last_seen)
-VALUES ($1, $2, 'chaos', 'chaos', $3, sha256(uuidv7()::text::bytea), statement_timestamp(),
-        statement_timestamp())
-RETURNING id
+WITH finding AS (
+  INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint, first_seen,
+                               last_seen)
+  VALUES ($1, $2, 'chaos', 'chaos', $3, sha256(uuidv7()::text::bytea), statement_timestamp(),
+          statement_timestamp())
+  RETURNING *
+)
+INSERT INTO finding_locations (workspace_id, finding_id, asset_id, observed_id, key, first_seen, last_seen)
+SELECT workspace_id, id, asset_id, id, fingerprint, first_seen, last_seen FROM finding
+RETURNING finding_id
 """
 
 _Jobs: TypeAlias = tuple[Tenant, UUID, list[UUID]]
