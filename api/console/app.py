@@ -1,5 +1,7 @@
 """The console's ASGI application. It checks the session, permission and CSRF token for every route."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
@@ -19,6 +21,7 @@ from api.authentication import suggesting_for
 from api.console import export, forms, pages, reauthentication, security
 from api.console.components import Link, View
 from api.console.forms import Done, Form
+from api.console.project_routes import PERSONAL_ROUTES
 from api.console.rendering import get_path, read_values, redirect, render, serve_static
 from api.console.routing import ROUTES, ConsoleRoute, Context, Deferred, find_parent
 from api.console.sign_in import ask_to_sign_in, finish_oidc, sign_in, start_oidc
@@ -30,6 +33,8 @@ from api.schemas import RequestModel
 from runlane.bridge.bus.audit import AuditAction
 from runlane.core.errors import Forbidden, Invalid, Refused
 from runlane.core.redaction.scrub import scrub_text
+from runlane.db.connection import Connection
+from runlane.db.project_limits import limit_to_projects, whole_workspace
 from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import Scope
 
@@ -82,7 +87,7 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
         return redirect(_WITHOUT_SECOND_FACTOR[0])
     values = await read_values(request)
     with suggesting_for(session.principal):
-        async with resources.transaction(session.workspace_id) as conn:
+        async with _transaction(route, request) as conn:
             context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
             result = await _handle(route, context)
         response = await result() if callable(result) and not isinstance(result, Response) else result
@@ -95,13 +100,22 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
     return response
 
 
+@asynccontextmanager
+async def _transaction(route: ConsoleRoute, request: Request) -> AsyncIterator[Connection]:
+    session: sessions.Session = request.state.session
+    async with (
+        get_resources(request).transaction(session.workspace_id) as conn,
+        limit_to_projects(conn, None if route.path in PERSONAL_ROUTES else session.project_ids),
+    ):
+        yield conn
+
+
 async def _handle(route: ConsoleRoute, context: Context) -> object:
     request = context.request
     try:
         if request.method == "POST" or security.is_background(request):
             security.require_same_origin(request)
-        if route.scope:
-            context.access.principal.require(route.scope)
+        route.authorize(context.access.principal)
     except Forbidden as error:
         await _audit_refusal(route, context, error)
         return await _show_error(request, error)
@@ -161,7 +175,7 @@ async def _submit_upload(route: ConsoleRoute, context: Context, form: Form, body
             return _finish(context, form, await form.submit(body))
         except Refused as error:
             refusal = error
-    async with context.resources.transaction(context.access.workspace_id) as conn:
+    async with _transaction(route, context.request) as conn:
         context.access = replace(context.access, conn=conn)
         await _audit_refusal(route, context, refusal)
         return await _show_form(route, context, form, refusal)
@@ -207,7 +221,8 @@ async def _show_form(
 async def _show(context: Context, template: str, status: int = 200, **variables: object) -> Response:
     request = context.request
     if context.can(Scope.NOTIFICATIONS_READ):
-        variables["unread"] = (await count_unread_notifications(context.access)).unread
+        async with whole_workspace(context.access.conn):
+            variables["unread"] = (await count_unread_notifications(context.access)).unread
     flash = "" if security.is_background(request) else cookies.get_cookie(request, "flash")
     response = render(request, template, status, flash=flash, **variables)
     if flash:

@@ -80,9 +80,7 @@ def render(request: Request, template: str, status: int = 200, **variables: obje
 
     def allowed(url: str | None) -> ConsoleRoute | None:
         route = find_route(url) if url else None
-        return (
-            route if route and session and (not route.scope or session.principal.has(route.scope)) else None
-        )
+        return route if route and session and route.allows(session.principal) else None
 
     html = _templates.get_template(template).render(
         session=session,

@@ -13,10 +13,12 @@ from starlette.routing import compile_path
 
 from api.console.components import View
 from api.console.forms import Form, ModelT, Values, parse
+from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
 from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
+from runlane.core.errors import Forbidden
 from runlane.db.pagination import MAX_LIMIT
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Principal, Scope
 from runlane.workspaces.sessions import Session
 
 Deferred: TypeAlias = Callable[[], Awaitable[Response]]
@@ -127,6 +129,20 @@ class ConsoleRoute:
     @cached_property
     def pattern(self) -> re.Pattern[str]:
         return compile_path(self.path)[0]
+
+    def allows(self, principal: Principal) -> bool:
+        return not self._is_beyond_limit(principal) and (not self.scope or principal.has(self.scope))
+
+    def authorize(self, principal: Principal) -> None:
+        """Raise `member.limited` or `member.scope` unless the route `allows` the member."""
+        if self._is_beyond_limit(principal):
+            detail = "Your access is limited to projects, and this is not part of them. Ask an administrator."
+            raise Forbidden(detail, code="member.limited")
+        if self.scope:
+            principal.require(self.scope)
+
+    def _is_beyond_limit(self, principal: Principal) -> bool:
+        return principal.is_limited and self.path not in PROJECT_ROUTES and self.path not in PERSONAL_ROUTES
 
 
 ROUTES: Final[list[ConsoleRoute]] = []

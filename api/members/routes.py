@@ -12,6 +12,7 @@ from api.members.schemas import (
     Member,
     MemberGroup,
     MemberLink,
+    MemberProjects,
     NewInvitation,
     NewPermissionGroup,
     PermissionGroup,
@@ -21,9 +22,11 @@ from api.problems import problems
 from api.resources import Resources
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery, ReasonRequest, get_reason
+from runlane.alerts.notifications.service import clear_inbox
 from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
+from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.workspaces import members, sessions
 
 router = create_router("members")
@@ -46,9 +49,12 @@ async def list_members(access: WorkspaceAdmin) -> Items[Member]:
 async def invite_member(access: WorkspaceAdmin, resources: AppResources, body: NewInvitation) -> MemberLink:
     """Create or renew an invitation, valid for seven days. Send the returned link to the invitee."""
     audit = access.audit_context(body.reason)
+    project_ids = await _resolve_projects(access, body.projects)
     member = await members.invite_member(
-        access.conn, access.workspace_id, body.email, body.group, access.principal, audit
+        access.conn, access.workspace_id, body.email, body.group, access.principal, audit, project_ids
     )
+    if member.project_ids is not None:  # They may have been a member before.
+        await clear_inbox(access.conn, access.workspace_id, names.member_subject(member.id))
     return await _with_link(access, resources, member, members.INVITATION_LIFETIME)
 
 
@@ -68,6 +74,22 @@ async def set_member_group(access: WorkspaceAdmin, member_id: MemberId, body: Me
     row = await members.move_member(
         access.conn, access.workspace_id, member_id, body.group, access.principal, audit
     )
+    return Member.model_validate(row)
+
+
+@router.put("/members/{member_id}/projects", responses=problems(NotFound, Conflict))
+async def set_member_projects(access: WorkspaceAdmin, member_id: MemberId, body: MemberProjects) -> Member:
+    """Limit a member to the hosts, findings, reports and alerts of some projects, or lift the limit.
+
+    The caller must have every permission of the member's group. Narrowing their access empties their inbox.
+    """
+    project_ids, audit = await _resolve_projects(access, body.projects), access.audit_context(body.reason)
+    before = (await members.get_member(access.conn, access.workspace_id, member_id)).project_ids
+    row = await members.limit_member(
+        access.conn, access.workspace_id, member_id, project_ids, access.principal, audit
+    )
+    if project_ids is not None and (before is None or set(before) - set(project_ids)):
+        await clear_inbox(access.conn, access.workspace_id, names.member_subject(member_id))
     return Member.model_validate(row)
 
 
@@ -152,6 +174,13 @@ async def delete_permission_group(
         access.conn, access.workspace_id, permission_group_id, access.principal, audit
     )
     return PermissionGroup.model_validate(row)
+
+
+async def _resolve_projects(access: Access, projects: list[str] | None) -> list[UUID] | None:
+    if projects is None:
+        return None
+    scope = await resolve_scope(access.conn, access.workspace_id, Scope.model_construct(projects=projects))
+    return list(map(UUID, scope.projects))
 
 
 async def _with_link(

@@ -9,6 +9,7 @@ from pydantic import Field, StringConstraints
 from api.schemas import Name, Printable, ReasonRequest, ResponseModel
 
 ShortName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, pattern=r"^\S(.*\S)?$")]
+ProjectNames = Annotated[list[ShortName], Field(max_length=50)]
 
 
 class Member(ResponseModel):
@@ -18,6 +19,9 @@ class Member(ResponseModel):
     name: str = Field(validation_alias="subject", description="A lowercase email address or user name.")
     group: str | None
     scopes: list[str]
+    projects: list[str] | None = Field(
+        description="The projects that the member is limited to, or null for no limit."
+    )
     status: Literal["active", "invited", "expired"]
     has_second_factor: bool
     invited_by: list[str] = Field(description="The inviter, followed by those who issued their access.")
@@ -54,6 +58,18 @@ class NewInvitation(MemberGroup):
     """A person to invite."""
 
     email: Name
+    projects: ProjectNames | None = Field(
+        None,
+        description="Limit the member to these projects (names or IDs). A renewal keeps an earlier limit.",
+    )
+
+
+class MemberProjects(ReasonRequest):
+    """The projects to limit a member to."""
+
+    projects: ProjectNames | None = Field(
+        description="Names or IDs. Null lifts the limit. An empty list shows nothing."
+    )
 
 
 class NewPermissionGroup(ReasonRequest):

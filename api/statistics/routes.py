@@ -42,7 +42,12 @@ async def get_statistics(
 async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
     """Get the workspace's counts of current hosts, open findings and today's jobs by outcome."""
     row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
-    today = await daily.read_today(access.conn, access.workspace_id, select_metrics(["jobs"]))
+    metrics = select_metrics(["jobs"])
+    today = (
+        {}
+        if access.principal.is_limited
+        else await daily.read_today(access.conn, access.workspace_id, metrics)
+    )
     return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)
 
 

@@ -43,11 +43,13 @@ CREATE TABLE members (
   min_severity text NOT NULL DEFAULT 'info',
   muted_types text[] NOT NULL DEFAULT '{}',
   issuers uuid[] NOT NULL DEFAULT '{}',
+  project_ids uuid[],
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, subject),
   FOREIGN KEY (workspace_id, permission_group_id) REFERENCES permission_groups (workspace_id, id)
     ON DELETE SET NULL (permission_group_id)
 );
+COMMENT ON COLUMN members.project_ids IS 'NULL for the whole workspace. A deleted project stays and matches nothing.';
 
 CREATE TABLE sessions (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

@@ -72,7 +72,7 @@ END $$;
 GRANT SELECT ON bus_state, feeds, advisories, advisory_ranges TO runlane_api;
 REVOKE INSERT, UPDATE, DELETE ON workspaces, audit_events, notifications FROM runlane_api;
 REVOKE UPDATE, DELETE ON outbox_batches FROM runlane_api;
-GRANT UPDATE (read_at) ON notifications TO runlane_api;
+GRANT UPDATE (read_at), DELETE ON notifications TO runlane_api;
 GRANT UPDATE (requires_second_factor) ON workspaces TO runlane_api;
 
 -- It may read the metadata of secrets, but no ciphertext or password hash.

@@ -31,8 +31,9 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
-from runlane.inventory.locations import discard_evidence
+from runlane.inventory.locations import discard_evidence, finding_sql
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
@@ -120,6 +121,14 @@ INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
 SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
 """
 
+_COUNT_HIDDEN: Final = f"""
+SELECT count(*) FROM members m, unnest($2::uuid[]) AS wanted (finding_id), {finding_sql("wanted")} v
+WHERE m.workspace_id = $1 AND m.subject = $3 AND m.project_ids IS NOT NULL AND NOT EXISTS (
+  SELECT FROM finding_locations l JOIN project_assets p USING (workspace_id, asset_id)
+  WHERE l.finding_id = v.id AND p.project_id = ANY (m.project_ids) AND (l.status = 'open' OR NOT v.{IS_OPEN})
+  OFFSET 0)
+"""
+
 
 async def update_findings(
     conn: Connection,
@@ -133,13 +142,18 @@ async def update_findings(
 
     Raises:
         NotFound: `finding.not_found`.
-        Invalid: `finding.assignee`, the assignee is not a member.
+        Invalid: `finding.assignee`, the assignee is not a member or cannot see one of the findings.
     """
     ids, v = set(finding_ids), vulnerabilities.c
-    rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
-    if len(rows) != len(ids):
-        detail = f"Only {len(rows)} of {len(ids)} findings exist in this workspace. Check the IDs."
-        raise NotFound(detail, code="finding.not_found")
+    chosen = v.workspace_id == workspace_id, query.any_of(v.id, ids)
+    if is_limited(conn):
+        _require_all(await query.count(conn, vulnerabilities, *chosen), ids)
+        async with whole_workspace(conn):
+            return await update_findings(conn, workspace_id, ids, changes, audit, comment)
+    rows = await _lock(conn, *chosen)
+    _require_all(len(rows), ids)
+    if assignee := changes.get("assignee"):
+        await _require_visible(conn, workspace_id, ids, assignee)
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
     wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
     values = await _to_columns(conn, workspace_id, wanted, audit, now)
@@ -170,6 +184,23 @@ async def update_findings(
             conn, audit, AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
         )
     return len(entries)
+
+
+def _require_all(found: int, ids: Collection[UUID]) -> None:
+    if found != len(ids):
+        detail = f"Only {found} of {len(ids)} findings were found. Check the IDs."
+        raise NotFound(detail, code="finding.not_found")
+
+
+async def _require_visible(
+    conn: Connection, workspace_id: UUID, ids: Collection[UUID], assignee: str
+) -> None:
+    if hidden := await conn.fetchval(_COUNT_HIDDEN, workspace_id, list(ids), assignee):
+        detail = (
+            f"{assignee!r} is limited to other projects, and cannot see {hidden} of the findings. "
+            "Choose another assignee."
+        )
+        raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
 
 
 async def list_activity(

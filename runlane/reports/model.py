@@ -14,6 +14,7 @@ from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
+from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import run_targets, targets
 from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
@@ -160,9 +161,10 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
     findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
     gone = () if filters.run_id else (FindingStatus.UNREACHABLE, FindingStatus.CLOSED)
-    checks = await summarize_checks(
-        conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
-    )
+    async with whole_workspace(conn):
+        checks = await summarize_checks(
+            conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
+        )
     active = [row for row in findings if row.status not in (*SUPPRESSED, *fixed, *gone)]
     in_use = {row.host_id for row in services} | {row.host_id for row in findings}
     shared = {str(row.address) for row in services if row.other_hosts}

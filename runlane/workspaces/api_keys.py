@@ -89,6 +89,16 @@ MAX_RECIPIENTS: Final = 5_000
 
 _EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN, Scope.PLATFORM_METRICS})
 
+PROJECT_SCOPES: Final = frozenset(
+    {
+        Scope.INVENTORY_READ,
+        Scope.INVENTORY_WRITE,
+        Scope.RUNS_WRITE,
+        Scope.RUNS_INTRUSIVE,
+        Scope.NOTIFICATIONS_READ,
+    }
+)
+"""The scopes of their group that a member keeps when they are limited to projects."""
 
 IS_ACTIVE_KEY: Final = and_(
     api_keys.c.revoked_at.is_(None),
@@ -159,6 +169,12 @@ class Principal:
     issuers: tuple[UUID, ...] = ()
     """The members and keys that issued this key or session; see `runlane.workspaces.issuers`."""
     session_id: UUID | None = None
+    project_ids: tuple[UUID, ...] | None = None
+    """The projects that a member is limited to, or None for the whole workspace."""
+
+    @property
+    def is_limited(self) -> bool:
+        return self.project_ids is not None
 
     @property
     def actor(self) -> Actor:
@@ -173,6 +189,8 @@ class Principal:
         return names.member_subject(self.id) if self.actor_type == "member" else self.name
 
     def has(self, scope: Scope) -> bool:
+        if self.is_limited and scope not in PROJECT_SCOPES:
+            return False
         if scope is Scope.PLATFORM_METRICS and Scope.PLATFORM_ADMIN in self.scopes:
             return True
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
@@ -194,7 +212,7 @@ class Principal:
         caller must hold `workers:write`.
         """
         held = [s for s in Scope if self.has(Scope.WORKERS_WRITE if s is Scope.WORKER_JOIN else s)]
-        return [*self.scopes & {ALL_SCOPES}, *held]
+        return [] if self.is_limited else [*self.scopes & {ALL_SCOPES}, *held]
 
     def require_grantable(self, scopes: Collection[str]) -> None:
         """Raise `scope.not_grantable` if the caller tries to grant a permission that they do not have."""
@@ -330,6 +348,7 @@ async def lock_caller(conn: Connection, caller: Principal) -> None:
             sessions.c.workspace_id == caller.workspace_id,
             sessions.c.id == caller.session_id,
             permission_groups.c.scopes.contains(sorted(caller.scopes)),
+            members.c.project_ids.is_not(None) if caller.is_limited else members.c.project_ids.is_(None),
         )
     if not is_current:
         detail = "Your access was withdrawn during this request. Sign in again or use another API key."

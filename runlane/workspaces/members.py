@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import and_, case, delete, exists, func, or_, select, update
+from sqlalchemy import and_, any_, case, delete, exists, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -30,6 +30,7 @@ from runlane.db.tables import (
     members,
     passwords,
     permission_groups,
+    projects,
     second_factors,
     sessions,
     sign_in_links,
@@ -99,6 +100,9 @@ class MemberDetails(MemberRow):
 
     group: str | None
     scopes: list[str]
+    projects: list[str] | None
+    """The names of the existing projects that the member is limited to, or None for the whole workspace."""
+    project_ids: list[UUID] | None
     status: str
     has_second_factor: bool
     invited_by: list[str]
@@ -116,6 +120,13 @@ _IS_CURRENT: Final = members.c.removed_at.is_(None)
 _HAS_JOINED: Final = members.c.invitation_expires_at.is_(None)
 _IS_INVITED: Final = members.c.invitation_expires_at > query.clock_timestamp()
 _MAY_SIGN_IN: Final = and_(_IS_CURRENT, or_(_HAS_JOINED, _IS_INVITED))
+_PROJECT_NAMES: Final = (
+    select(projects.c.name)
+    .where(projects.c.workspace_id == members.c.workspace_id, projects.c.id == any_(members.c.project_ids))
+    .where(projects.c.deleted_at.is_(None))
+    .order_by(projects.c.name)
+    .scalar_subquery()
+)
 _DETAILS: Final = (
     select(
         *query.columns(
@@ -123,6 +134,7 @@ _DETAILS: Final = (
             MemberDetails,
             group=permission_groups.c.name,
             scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+            projects=case((members.c.project_ids.is_not(None), func.array(_PROJECT_NAMES))),
             status=case((_HAS_JOINED, "active"), (_IS_INVITED, "invited"), else_="expired"),
             has_second_factor=HAS_SECOND_FACTOR,
             invited_by=select_names(members.c.workspace_id, members.c.issuers),
@@ -231,6 +243,12 @@ async def list_members(conn: Connection, workspace_id: UUID) -> list[MemberDetai
     return await query.fetch_all(conn, statement, MemberDetails)
 
 
+async def list_member_names(conn: Connection, workspace_id: UUID) -> list[str]:
+    """List the sorted email addresses or user names of a workspace's members and invited people."""
+    statement = select(members.c.subject).where(members.c.workspace_id == workspace_id, _IS_CURRENT)
+    return await query.fetch_values(conn, statement.order_by(members.c.subject))
+
+
 async def get_member(conn: Connection, workspace_id: UUID, member_id: UUID) -> MemberDetails:
     """Return a member or invitation, or raise `member.not_found`."""
     statement = _DETAILS.where(members.c.workspace_id == workspace_id, members.c.id == member_id)
@@ -271,9 +289,17 @@ async def save_member(conn: Connection, workspace_id: UUID, subject: str, group:
 
 
 async def invite_member(
-    conn: Connection, workspace_id: UUID, email: str, group: str, caller: Principal, audit: AuditContext
+    conn: Connection,
+    workspace_id: UUID,
+    email: str,
+    group: str,
+    caller: Principal,
+    audit: AuditContext,
+    project_ids: Collection[UUID] | None = None,
 ) -> MemberDetails:
     """Invite an email address to a workspace. An earlier invitation to that address stops working.
+
+    `project_ids` limits the member to these projects. Without it, a renewed invitation keeps its limit.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).
@@ -288,6 +314,8 @@ async def invite_member(
     granted = await find_group(conn, workspace_id, group)
     caller.require_grantable([*granted.scopes, *(previous.scopes if previous else ())])
     member = await _upsert(conn, workspace_id, subject, granted, issuers)
+    if project_ids is not None or previous is None:
+        member = await _set_projects(conn, member, project_ids)
     await close_all_sessions(conn, workspace_id, member.id)
     await _emit(conn, EVENT_CATALOG.member.invited, member, audit)
     return member
@@ -309,6 +337,31 @@ async def move_member(
         await _update(conn, previous, permission_group_id=granted.id)
     member = await get_member(conn, workspace_id, member_id)
     if member.group != previous.group:
+        await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
+    return member
+
+
+async def limit_member(
+    conn: Connection,
+    workspace_id: UUID,
+    member_id: UUID,
+    project_ids: Collection[UUID] | None,
+    caller: Principal,
+    audit: AuditContext,
+) -> MemberDetails:
+    """Limit a member or invitation to existing projects, or lift the limit with None.
+
+    This affects open sessions immediately.
+
+    Raises:
+        NotFound: `member.not_found`.
+        Conflict: `member.last_administrator` if no administrator would remain. A limited member is none.
+    """
+    async with _change_permissions(conn, workspace_id, caller, audit):
+        previous = await get_member(conn, workspace_id, member_id)
+        caller.require_grantable(previous.scopes)
+        member = await _set_projects(conn, previous, project_ids)
+    if member != previous:
         await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
     return member
 
@@ -425,6 +478,7 @@ async def _fetch_grantable_scopes(conn: Connection, workspace_id: UUID) -> dict[
     """Return the scopes that each administrator may grant, by member id. Other members cannot grant any."""
     is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
     statement = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin)
+    statement = statement.where(members.c.project_ids.is_(None))
     return {
         row.id: set(Principal(row.id, workspace_id, row.subject, frozenset(row.scopes)).grantable_scopes)
         for row in await query.fetch_all(conn, statement, MemberDetails)
@@ -464,6 +518,13 @@ async def _upsert(
     )
 
 
+async def _set_projects(
+    conn: Connection, member: MemberDetails, project_ids: Collection[UUID] | None
+) -> MemberDetails:
+    await _update(conn, member, project_ids=None if project_ids is None else sorted(set(project_ids)))
+    return await get_member(conn, member.workspace_id, member.id)
+
+
 async def _update(conn: Connection, member: MemberRow, **values: object) -> None:
     await query.execute(
         conn, update(members).filter_by(workspace_id=member.workspace_id, id=member.id).values(values)
@@ -474,7 +535,11 @@ async def _emit(
     conn: Connection, leaf: Leaf[MemberPayload], member: MemberDetails, audit: AuditContext
 ) -> None:
     payload = MemberPayload(
-        member_id=member.id, name=member.subject, group=member.group, reason=audit.clean_reason
+        member_id=member.id,
+        name=member.subject,
+        group=member.group,
+        reason=audit.clean_reason,
+        projects=None if member.projects is None else tuple(member.projects),
     )
     subject, ordinal = names.member_subject(member.id), str(uuid4())
     event = envelope(

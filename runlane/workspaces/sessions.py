@@ -65,6 +65,7 @@ class Session:
     subject: str
     group: str | None
     scopes: frozenset[str]
+    project_ids: list[UUID] | None
     issuers: list[UUID]
     has_password: bool
     has_second_factor: bool
@@ -92,6 +93,7 @@ class Session:
             actor_type="member",
             issuers=tuple(self.issuers),
             session_id=self.id,
+            project_ids=None if self.project_ids is None else tuple(self.project_ids),
         )
 
 
@@ -162,6 +164,7 @@ _FIND: Final = _OPEN.with_only_columns(
         workspace=workspaces.c.name,
         subject=members.c.subject,
         group=permission_groups.c.name,
+        project_ids=members.c.project_ids,
         scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
         has_password=exists(passwords.c.id).where(
             passwords.c.workspace_id == members.c.workspace_id, passwords.c.member_id == members.c.id

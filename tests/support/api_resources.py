@@ -71,6 +71,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
     "/v1/jobs/{job_id}/priority": {"priority": "high"},
     "/v1/members/{member_id}/group": {"group": "viewers"},
+    "/v1/members/{member_id}/projects": {"projects": []},
     "/v1/networks/{network_id}": {"name": "mine"},
     "/v1/projects/{project_id}": {"name": "mine"},
     "/v1/runs/{run_id}/priority": {"priority": "high"},

@@ -58,10 +58,12 @@ class SignOutForm(RequestModel):
 @page("/account", None, "Account")
 async def show_account(context: Context) -> View:
     session = context.session
+    member = await members.get_member(context.access.conn, session.workspace_id, session.member_id)
     facts = {
         "Member": session.subject,
         "Workspace": session.workspace,
         "Permission group": session.group,
+        "Limited to projects": None if member.projects is None else member.projects or "None",
         "Scopes": [Mono(scope) for scope in sorted(Scope) if context.can(scope)],
         "REST API": ExternalLink(f"{context.resources.settings.browser_url}/docs", "Reference"),
     }

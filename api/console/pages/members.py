@@ -12,8 +12,18 @@ from api.console.pages.keys import format_scopes, scopes_field
 from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.members import routes as rest
-from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup, ShortName
+from api.members.schemas import (
+    MemberGroup,
+    MemberLink,
+    MemberProjects,
+    NewInvitation,
+    NewPermissionGroup,
+    ProjectNames,
+    ShortName,
+)
 from api.schemas import ReasonRequest
+from runlane.db.pagination import MAX_LIMIT, PageRequest
+from runlane.inventory.projects.service import list_projects
 from runlane.workspaces import api_keys, members, passwords, second_factors, sessions
 from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.issuers import MEMBER_QUOTA
@@ -35,6 +45,11 @@ class GroupScopesForm(ReasonRequest):
     scopes: list[ShortName] = pydantic.Field(min_length=1, max_length=100)
 
 
+class ProjectLimitForm(ReasonRequest):
+    is_limited: bool = False
+    projects: ProjectNames = pydantic.Field(default_factory=list)
+
+
 class SessionEndForm(ReasonRequest):
     everywhere: bool = False
 
@@ -50,7 +65,13 @@ async def list_members(context: Context) -> View:
     def member_actions(member: MemberDetails) -> list[str]:
         needs_link = member.status != "expired" and not context.resources.settings.oidc_issuer
         can_reset = member.has_second_factor and member.id != context.session.member_id
-        offered = {"group": True, "link": needs_link, "reset-second-factor": can_reset, "remove": True}
+        offered = {
+            "group": True,
+            "projects": True,
+            "link": needs_link,
+            "reset-second-factor": can_reset,
+            "remove": True,
+        }
         verbs = [verb for verb, is_offered in offered.items() if is_offered]
         return [f"/members/{member.id}/{verb}" for verb in verbs if _can_manage(context, member.scopes)]
 
@@ -61,6 +82,9 @@ async def list_members(context: Context) -> View:
     member_columns = [
         Column("Name", "subject"),
         Column("Group", "group", "s"),
+        Column(
+            "Projects", lambda member: "All" if member.projects is None else member.projects or "None", "s"
+        ),
         STATUS,
         Column("2FA", "has_second_factor", "xs"),
         Column("Invited by", "invited_by"),
@@ -119,7 +143,12 @@ async def invite_member(context: Context) -> Form:
             "Invitation created", await rest.invite_member(context.access, context.resources, body)
         )
 
-    fields = [Field("email", kind="email"), await _group_field(context, "viewers"), REASON]
+    fields = [
+        Field("email", kind="email"),
+        await _group_field(context, "viewers"),
+        *await _project_fields(context),
+        REASON,
+    ]
     text = "You get a link to pass on. The invitation expires in seven days; invite again to renew it."
     return Form(text, submit, model=NewInvitation, fields=fields)
 
@@ -134,6 +163,27 @@ async def move_member(context: Context, member_id: UUID) -> Form:
         model=MemberGroup,
         fields=[await _group_field(context, member.group), REASON],
     )
+
+
+@action("/members/{member_id:uuid}/projects", Scope.WORKSPACE_ADMIN, "Limit")
+async def limit_member(context: Context, member_id: UUID) -> Form:
+    member = await members.get_member(context.access.conn, context.access.workspace_id, member_id)
+
+    async def submit(body: ProjectLimitForm) -> None:
+        projects = body.projects if body.is_limited or body.projects else None
+        await rest.set_member_projects(
+            context.access, member_id, MemberProjects(projects=projects, reason=body.reason)
+        )
+
+    text = (
+        f"If {member.subject} is limited, they get only their projects' hosts, findings, reports and alerts, "
+        f"and cannot administer anything. Clear all boxes to lift the limit. {_DEMOTION}"
+    )
+    is_limited = Field(
+        "is_limited", "Limit to projects, even if none is selected", default=member.projects is not None
+    )
+    fields = [is_limited, *await _project_fields(context, member.project_ids), REASON]
+    return Form(text, submit, "Limit saved.", model=ProjectLimitForm, fields=fields, button="Save")
 
 
 @action("/members/{member_id:uuid}/link", Scope.WORKSPACE_ADMIN, "New link")
@@ -235,6 +285,14 @@ async def _group_field(context: Context, default: str | None) -> Field:
     groups = await members.list_groups(context.access.conn, context.access.workspace_id)
     choices = {group.name: group.name for group in groups if _can_manage(context, group.scopes)}
     return Field("group", "Permission group", "", choices=choices, default=default)
+
+
+async def _project_fields(context: Context, selected: list[UUID] | None = None) -> list[Field]:
+    page = await list_projects(
+        context.access.conn, context.access.workspace_id, PageRequest(MAX_LIMIT, sort="name")
+    )
+    choices, default = {str(each.id): each.name for each in page.items}, list(map(str, selected or ()))
+    return [Field("projects", "Only these projects", "", choices=choices, default=default)] if choices else []
 
 
 def _show_link(title: str, link: MemberLink) -> View:

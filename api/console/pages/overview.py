@@ -77,8 +77,10 @@ async def show_overview(context: Context) -> View:
                 Row([await _load_worst_hosts(context), new]),
                 await _load_new_surface(context),
                 Row([await _load_certificates(context), overdue]),
-                await _load_trends(context),
+                None if context.access.principal.is_limited else await _load_trends(context),
             ]
+        elif context.access.principal.is_limited:
+            blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
         else:
             welcome = Link(
                 "Start your first run with a domain, address or network that you own.", "/runs/new"

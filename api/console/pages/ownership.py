@@ -31,12 +31,17 @@ async def describe_ownership(context: Context, host: Host) -> list[Block | None]
         Column("First seen", "first_seen", "m"),
         Column("Last seen", "last_seen", "m"),
     ]
-    origins = await rest.list_host_origins(context.access, host.id)
+    # An origin can be another project's host.
+    origins = (
+        []
+        if context.access.principal.is_limited
+        else (await rest.list_host_origins(context.access, host.id)).items
+    )
     tags = Chips([Link(tag, with_query("/inventory", tag=tag)) for tag in host.tags])
     return [
         Facts({"Tags": tags}, "Tags") if host.tags else None,
         Text("Note", host.note, is_prose=True),
-        Table(origins.items, columns, title="How it was found", has_export=False, wrap=True),
+        Table(origins, columns, title="How it was found", has_export=False, wrap=True),
     ]
 
 

@@ -6,6 +6,7 @@ from uuid import UUID
 from api.console.components import Block, Column, Lines, Link, Notice, Severity, Status, Table, Tone
 from api.console.forms import Done, Form
 from api.console.routing import Context, action
+from runlane.db.project_limits import whole_workspace
 from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs import rescans
 from runlane.registry.runs.rescans import RetestResult
@@ -43,13 +44,16 @@ async def retest_finding(context: Context, finding_id: UUID) -> Form:
 
 def _confirm(context: Context, run: StartRun, done: Done) -> Form:
     async def submit(_: object) -> Done:
-        await rescans.start_once(context.access.conn, run, context.access.audit_context(None))
+        async with whole_workspace(context.access.conn):  # All of the workspace's policies apply to the run.
+            await rescans.start_once(context.access.conn, run, context.access.audit_context(None))
         return done
 
     return Form(f"{run.name}, with the options of its last run. No other host is scanned.", submit, fields=())
 
 
 async def rescan_outcome(context: Context, host_id: UUID) -> list[Block]:
+    if context.access.principal.is_limited:
+        return []
     rescan = await rescans.get_rescan(context.access.conn, context.access.workspace_id, host_id)
     if rescan is None:
         return []

@@ -9,7 +9,7 @@ from api.console.forms import Done, Field, Form
 from api.console.routing import Context, action
 from api.inventory import routes as rest
 from api.inventory.schemas import FindingTicket, TicketRequest
-from runlane.alerts.integrations.tickets import TicketState, list_trackers
+from runlane.alerts.integrations.tickets import TicketState, list_offered_trackers
 from runlane.inventory.queries import get_finding
 from runlane.workspaces.api_keys import Scope
 
@@ -35,7 +35,7 @@ def ticket_notices(tickets: Sequence[FindingTicket]) -> list[Notice]:
 
 
 async def ticket_actions(context: Context, finding_id: UUID) -> list[str]:
-    trackers = await list_trackers(context.access.conn, context.access.workspace_id)
+    trackers = await list_offered_trackers(context.access.conn, context.access.workspace_id, finding_id)
     return [f"/findings/{finding_id}/ticket"] if trackers else []
 
 
@@ -43,7 +43,7 @@ async def ticket_actions(context: Context, finding_id: UUID) -> list[str]:
 async def request_ticket(context: Context, finding_id: UUID) -> Form:
     access = context.access
     await get_finding(access.conn, access.workspace_id, finding_id)
-    names = [each.name for each in await list_trackers(access.conn, access.workspace_id)]
+    names = [each.name for each in await list_offered_trackers(access.conn, access.workspace_id, finding_id)]
 
     async def submit(body: TicketRequest) -> Done:
         ticket = await rest.request_ticket(access, finding_id, body)

@@ -17,7 +17,7 @@ from api.schemas import RequestModel
 from runlane.core.errors import Conflict
 from runlane.inventory.triage import FindingStatus
 from runlane.workspaces.api_keys import Scope
-from runlane.workspaces.members import list_members
+from runlane.workspaces.members import list_member_names
 
 _MAX_PREVIEWED: Final = 3
 _CLEAR: Final = "none"
@@ -123,8 +123,8 @@ async def _selection_form(context: Context, verb: str, *fields: Field) -> Form:
 
 
 async def _owner_fields(context: Context) -> list[Field]:
-    members = await list_members(context.access.conn, context.access.workspace_id)
-    choices = {**{each.subject: each.subject for each in members}, _CLEAR: "Nobody"}
+    members = await list_member_names(context.access.conn, context.access.workspace_id)
+    choices = {**{name: name for name in members}, _CLEAR: "Nobody"}
     return [
         Field("assignee", choices=choices),
         Field("due_on", "Due date", kind="date"),

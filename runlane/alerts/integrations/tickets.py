@@ -21,19 +21,23 @@ from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration
 from runlane.alerts.messages.model import TICKET_REQUESTED
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bridge.events import BusEvent, Envelope
+from runlane.bridge.events import BusEvent, Envelope, Severity
+from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
+from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import deliveries, integrations, tickets
+from runlane.inventory.event_filters import locate_events
 from runlane.inventory.queries import FindingRow, get_finding
 from runlane.inventory.triage import IS_UNSETTLED, OPEN_STATUSES, FindingStatus
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
+from runlane_sdk.event_filter import EventFilter
 
 WITH_FINDINGS: Final = """tickets t JOIN vulnerabilities v
   ON v.workspace_id = t.workspace_id AND v.id = split_part(t.subject, '/', 2)::uuid"""
@@ -101,11 +105,29 @@ async def list_trackers(conn: Connection, workspace_id: UUID) -> list[Integratio
     return await query.fetch_all(conn, statement.order_by(integrations.c.name), IntegrationRow)
 
 
+async def list_offered_trackers(
+    conn: Connection, workspace_id: UUID, finding_id: UUID
+) -> list[IntegrationRow]:
+    """Like `list_trackers`, but under a limit to projects, only those whose scope has the finding's host.
+
+    Raises `finding.not_found` under such a limit.
+    """
+    if not is_limited(conn):
+        return await list_trackers(conn, workspace_id)
+    host_id = (await get_finding(conn, workspace_id, finding_id)).host_id
+    host = EventFacts(workspace_id, TICKET_REQUESTED, Severity.INFO, data={"asset_id": host_id})
+    async with whole_workspace(conn):
+        trackers = await list_trackers(conn, workspace_id)
+        await locate_events(conn, workspace_id, [EventFilter(scope=e.filter.scope) for e in trackers], [host])
+    return [each for each in trackers if not each.filter.scope or each.filter.scope in host.scopes]
+
+
 async def list_tickets(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[TicketRow]:
     """Return a finding's tickets, at most one per tracker."""
-    return await query.fetch_all(
-        conn, _LIST, TicketRow, workspace_id, names.vulnerability_subject(finding_id)
-    )
+    async with whole_workspace(conn):
+        return await query.fetch_all(
+            conn, _LIST, TicketRow, workspace_id, names.vulnerability_subject(finding_id)
+        )
 
 
 async def request_ticket(
@@ -126,7 +148,10 @@ async def request_ticket(
         Conflict: `ticket.no_tracker`; `ticket.not_needed` to create one for a finding that needs no fix.
     """
     finding = await get_finding(conn, workspace_id, finding_id)
-    integration = _choose_tracker(await list_trackers(conn, workspace_id), tracker)
+    integration = _choose_tracker(await list_offered_trackers(conn, workspace_id, finding_id), tracker)
+    if is_limited(conn):
+        async with whole_workspace(conn):
+            return await request_ticket(conn, workspace_id, finding_id, audit, str(integration.id), link)
     if not link and finding.status not in (*OPEN_STATUSES, FindingStatus.UNREACHABLE):
         detail = f"The finding's status is {finding.status}, so it needs no ticket. Reopen it first."
         raise Conflict(detail, code="ticket.not_needed")

@@ -77,6 +77,8 @@ class Audience:
     eligible: frozenset[str]
     preferences: Mapping[str, Preferences] = field(default_factory=dict)
     approvers: frozenset[str] = frozenset()
+    limits: Mapping[str, frozenset[UUID]] = field(default_factory=dict)
+    """The projects of each recipient who is limited to some."""
 
     @property
     def filters(self) -> list[EventFilter]:

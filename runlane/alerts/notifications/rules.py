@@ -86,12 +86,12 @@ FROM unnest($1::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
   SELECT m.subject AS name, '{names.member_subject("")}' || m.id AS inbox, m.min_severity, m.muted_types,
-    g.scopes && {_APPROVER_SCOPES} AS may_approve
+    m.project_ids, g.scopes && {_APPROVER_SCOPES} AS may_approve
   FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
   WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND m.invitation_expires_at IS NULL
     AND g.scopes && $2::text[]
   UNION
-  SELECT name, name, NULL, NULL, bool_or(scopes && {_APPROVER_SCOPES}) FROM api_keys
+  SELECT name, name, NULL, NULL, NULL, bool_or(scopes && {_APPROVER_SCOPES}) FROM api_keys
   WHERE workspace_id = w.id AND scopes && $2::text[] AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
   GROUP BY name
@@ -110,11 +110,14 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     eligible: dict[UUID, set[str]] = defaultdict(set)
     approvers: dict[UUID, set[str]] = defaultdict(set)
     preferences: dict[str, Preferences] = {}
+    limits: dict[str, frozenset[UUID]] = {}
     member_inboxes: dict[tuple[UUID, str], str] = {}
     for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
         mutes[row["workspace_id"]].append(query.to_row(row, Mute))
     for row in await conn.fetch(_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES):
         eligible[row["workspace_id"]].add(row["inbox"])
+        if row["project_ids"] is not None:
+            limits[row["inbox"]] = frozenset(row["project_ids"])
         if row["may_approve"]:
             approvers[row["workspace_id"]].add(row["inbox"])
         if row["min_severity"] is not None:
@@ -132,6 +135,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
             frozenset(eligible[key]),
             preferences,
             frozenset(approvers[key]),
+            limits,
         )
         for key in workspace_ids
     }

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import and_, select, update
+from sqlalchemy import and_, delete, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
 from runlane.alerts.messages.service import load_entries, load_titles, merge_entries_sql
@@ -29,6 +29,7 @@ from runlane.alerts.notifications.model import (
     is_own_dead_letter,
     select_recipients,
 )
+from runlane.alerts.notifications.project_limits import limit_events
 from runlane.alerts.notifications.rules import count_recipients, get_oldest_rule_times, load_audiences
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
@@ -223,6 +224,10 @@ async def mark_notifications(
     return await query.execute(conn, statement)
 
 
+async def clear_inbox(conn: Connection, workspace_id: UUID, recipient: str) -> None:
+    await query.execute(conn, delete(notifications).where(_in_inbox(workspace_id, recipient)))
+
+
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
     """Return how many events, from the start of `events`, to turn into notifications in one transaction.
 
@@ -256,6 +261,18 @@ async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> 
     """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
+    for key, audience in list(audiences.items()):
+        teams: dict[frozenset[UUID], set[str]] = defaultdict(set)
+        for inbox in audience.eligible.intersection(audience.limits):
+            teams[audience.limits[inbox]].add(inbox)
+        for project_ids, inboxes in teams.items():
+            own = await limit_events(conn, key, project_ids, events)
+            await _notify(conn, {key: replace(audience, eligible=frozenset(inboxes))}, own)
+        audiences[key] = replace(audience, eligible=audience.eligible.difference(*teams.values()))
+    await _notify(conn, audiences, events)
+
+
+async def _notify(conn: Connection, audiences: dict[UUID, Audience], events: Sequence[BusEvent]) -> None:
     events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
     items = [_RoutedEvent(event, EventFacts.of(event.envelope)) for event in events]
     items = [item for item in items if item.facts.severity is not Severity.NONE]

@@ -16,6 +16,7 @@ from runlane.core.errors import Defect
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import workspaces
 
 
@@ -231,7 +232,8 @@ async def record_audit(
             if entry.workspace_id is None and ordinal is not None:
                 ordinal = f"{workspace_id}/{ordinal}"
             scoped.append(replace(entry, workspace_id=workspace_id, ordinal=ordinal))
-    await outbox.insert(conn, [build_audit_event(audit, entry) for entry in scoped])
+    async with whole_workspace(conn):
+        await outbox.insert(conn, [build_audit_event(audit, entry) for entry in scoped])
 
 
 def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry) -> Envelope:

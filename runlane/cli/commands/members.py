@@ -15,7 +15,7 @@ group_app = typer.Typer(no_args_is_help=True, help="Manage the permission groups
 
 _COLUMNS: Final = (
     Column("ID", "id"), Column("NAME", "name"), Column("GROUP", "group"), Column("STATUS", "status"),
-    Column("2FA", "has_second_factor"),
+    Column("PROJECTS", "projects"), Column("2FA", "has_second_factor"),
     Column("LAST SIGN-IN", "signed_in_at"), Column("INVITATION EXPIRES", "invitation_expires_at"),
     Column("INVITED BY", "invited_by"),
 )  # fmt: skip
@@ -32,6 +32,10 @@ _GROUP_COLUMNS: Final = (
 Member = Annotated[str, typer.Argument(help="Email address, user name or ID.")]
 Group = Annotated[str, typer.Argument(help="Permission group name.")]
 GroupOption = Annotated[str, typer.Option("--group", help="Permission group name.")]
+Projects = Annotated[
+    list[str] | None,
+    typer.Option("--project", help="Limit the member to this project (name or ID). Repeatable."),
+]
 
 
 @app.command("list")
@@ -44,12 +48,15 @@ def list_members(as_json: JsonFlag = False) -> None:
 def invite(
     email: Annotated[str, typer.Argument(help="Email address.")],
     group: GroupOption = "viewers",
+    projects: Projects = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create or renew an invitation and print its link."""
     with open_client() as client:
-        result = client.post("/v1/members", {"email": email, "group": group, "reason": reason})
+        result = client.post(
+            "/v1/members", {"email": email, "group": group, "projects": projects or None, "reason": reason}
+        )
     message = f"Send this link to {result['name']}. The invitation expires in seven days."
     print_created(result, result["url"], message, as_json=as_json)
 
@@ -61,6 +68,24 @@ def update(member: Member, group: GroupOption, reason: Reason = None, as_json: J
         path = _find_path(client, "member", member.lower())
         result = client.put(f"{path}/group", {"group": group, "reason": reason})
     print_result(result, f"Moved {result['name']} to {group}.", as_json=as_json)
+
+
+@app.command("limit")
+def limit(
+    member: Member,
+    projects: Projects = None,
+    lift: Annotated[bool, typer.Option("--lift", help="Show the member the whole workspace again.")] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Limit a member to the hosts, findings, reports and alerts of some projects."""
+    if bool(projects) == lift:
+        raise CommandError("Give either --project or --lift.", ExitCode.USAGE)
+    with open_client() as client:
+        path = _find_path(client, "member", member.lower())
+        result = client.put(f"{path}/projects", {"projects": projects or None, "reason": reason})
+    seen = ", ".join(projects) if projects else "the whole workspace"
+    print_result(result, f"{result['name']} now sees {seen}.", as_json=as_json)
 
 
 @app.command("link")

@@ -64,6 +64,7 @@ members = table(
     nullable("oidc_subject", sa.Text),  # The provider's account, bound at the first single sign-on.
     required("min_severity", sa.Text, default="'info'"),  # Notification preferences.
     required("muted_types", ARRAY(sa.Text), default="'{}'"),
+    nullable("project_ids", ARRAY(sa.Uuid)),  # The projects that they are limited to.
     unique("workspace_id", "id"),
     unique("workspace_id", "subject"),
     tenant_fk("permission_group_id", "permission_groups", ondelete="SET NULL"),

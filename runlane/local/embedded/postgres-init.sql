@@ -25,16 +25,19 @@ DO $$ BEGIN RAISE 'Role % needs CREATEROLE, CREATEDB and BYPASSRLS.', current_us
 \endif
 
 SELECT format('CREATE ROLE %I', name)
-FROM unnest(ARRAY['runlane', 'runlane_api', 'runlane_system', 'runlane_backup']) AS name
+FROM unnest(ARRAY['runlane', 'runlane_api', 'runlane_member', 'runlane_system', 'runlane_backup']) AS name
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = name) \gexec
 -- Only a superuser may mention this attribute, even to leave it unchanged.
 SELECT format('ALTER ROLE %I NOSUPERUSER', rolname) FROM pg_roles
-WHERE rolsuper AND rolname IN ('runlane', 'runlane_api', 'runlane_system', 'runlane_backup') \gexec
+WHERE rolsuper AND rolname IN ('runlane', 'runlane_api', 'runlane_member', 'runlane_system', 'runlane_backup') \gexec
 
 -- Owner: migrations only. API: under row-level security. System: sees every workspace.
 ALTER ROLE runlane NOBYPASSRLS LOGIN PASSWORD :'owner_password';
 ALTER ROLE runlane_api NOBYPASSRLS NOCREATEDB NOCREATEROLE LOGIN PASSWORD :'api_password';
 ALTER ROLE runlane_system BYPASSRLS NOCREATEDB NOCREATEROLE LOGIN PASSWORD :'system_password';
+-- Member: the API switches to it for a member who is limited to projects. Inheriting it would combine their policies.
+ALTER ROLE runlane_member NOBYPASSRLS NOCREATEDB NOCREATEROLE NOLOGIN;
+GRANT runlane_member TO runlane_api WITH INHERIT FALSE, SET TRUE;
 -- Backup: reads everything. It always exists, because dumps refer to it, but needs a password to log in.
 ALTER ROLE runlane_backup BYPASSRLS NOCREATEDB NOCREATEROLE;
 \if :has_backup_password

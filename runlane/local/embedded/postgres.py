@@ -43,7 +43,7 @@ log = structlog.get_logger(__name__)
 class PostgresServer(EmbeddedServer):
     """The PostgreSQL server of a local installation.
 
-    It holds the database `runlane` and the three roles that `postgres-init.sql` creates.
+    It holds the database `runlane` and the roles that `postgres-init.sql` creates.
     """
 
     name = "postgres"

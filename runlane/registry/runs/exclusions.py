@@ -28,6 +28,7 @@ from runlane.core.errors import Invalid, NotFound
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
+from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import exclusions
 from runlane.inventory.scopes import Scope, normalize_hosts
 from runlane.registry.lifecycle.events import CAUSE_SCOPE
@@ -207,4 +208,5 @@ WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("job")
 
 async def find_excluded_assets(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> set[UUID]:
     """Return those of the assets whose name, or any of whose addresses, is excluded."""
-    return set(await query.fetch_values(conn, _EXCLUDED_ASSETS, workspace_id, asset_ids))
+    async with whole_workspace(conn):
+        return set(await query.fetch_values(conn, _EXCLUDED_ASSETS, workspace_id, asset_ids))

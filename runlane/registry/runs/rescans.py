@@ -19,8 +19,9 @@ from runlane.core.names import IMPORT_KIND
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
+from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
-from runlane.inventory.queries import get_finding
+from runlane.inventory.queries import FindingRow, get_finding
 from runlane.inventory.targets.selection import source_from_hosts
 from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.definitions.builtin import BUILTIN
@@ -153,7 +154,12 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
         Conflict: `finding.not_retestable`, the options of the connector that reported it are no longer known.
     """
     finding = await get_finding(conn, workspace_id, finding_id)
-    asset = await _get_asset(conn, workspace_id, finding.host_id)
+    async with whole_workspace(conn):
+        return await _plan_retest(conn, workspace_id, finding)
+
+
+async def _plan_retest(conn: Connection, workspace_id: UUID, finding: FindingRow) -> StartRun:
+    finding_id, asset = finding.id, await _get_asset(conn, workspace_id, finding.host_id)
     tool_id = _choose_retest_tool(finding.tool_id)
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
         _EARLIER_SCAN, workspace_id, finding.host_id, Category.PORTS_SCANNER
@@ -228,6 +234,12 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
     The result is `fixed` only if that run has evidence of it, whatever the finding's status.
     """
     finding = await get_finding(conn, workspace_id, finding_id)
+    async with whole_workspace(conn):
+        return await _get_retest(conn, workspace_id, finding)
+
+
+async def _get_retest(conn: Connection, workspace_id: UUID, finding: FindingRow) -> Retest | None:
+    finding_id = finding.id
     run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
     if run is None:
         return None

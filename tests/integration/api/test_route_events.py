@@ -65,6 +65,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/sources/{host_source_id}", None),
     ("POST /v1/members", {"email": "bo@sample.test", "group": "viewers"}),
     ("PUT /v1/members/{member_id}/group", {"group": "analysts"}),
+    ("PUT /v1/members/{member_id}/projects", {"projects": []}),
     ("POST /v1/members/{member_id}/sign-in-link", None),
     ("DELETE /v1/sessions/{session_id}", None),
     ("DELETE /v1/members/{member_id}", None),

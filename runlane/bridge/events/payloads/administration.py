@@ -48,12 +48,13 @@ class WorkspaceUpdated(Payload):
 
 
 class MemberPayload(Payload):
-    """A workspace member or invited user. `group` is that person's permission group after the event."""
+    """A workspace member or invited user, with their `group` and limit to `projects` after the event."""
 
     member_id: UUID
     name: Text
     group: Text | None
     reason: Text | None
+    projects: tuple[Text, ...] | None = None
 
 
 class PermissionGroupPayload(Payload):

@@ -140,6 +140,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/members/groups/{permission_group_id}/delete", {}, "not triage"),
     ("/members/invite", {"email": "cy@acme.test"}, "/console/sign-in?token="),
     ("/members/{member_id}/group", {"group": "auditors"}, "bo@acme.test auditors"),
+    ("/members/{member_id}/projects", {"is_limited": "true"}, "bo@acme.test auditors None"),
     ("/members/{member_id}/link", {}, "/console/sign-in?token="),
     ("/members/sessions/{session_id}/end", {}, "not bo@acme.test"),
     ("/members/{member_id}/remove", {}, "not bo@acme.test auditors"),

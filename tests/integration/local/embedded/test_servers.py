@@ -196,6 +196,7 @@ async def test_roles_have_expected_privileges(stack: Stack) -> None:
     assert {row["rolname"]: tuple(row)[1:] for row in rows} == {
         "runlane": (False, False, True),
         "runlane_api": (False, False, True),
+        "runlane_member": (False, False, False),
         "runlane_system": (False, True, True),
         "runlane_backup": (False, True, False),  # It can log in only once it is given a password.
     }

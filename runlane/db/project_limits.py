@@ -1,0 +1,56 @@
+"""Limiting a workspace's transaction to the hosts and findings of some projects.
+
+PostgreSQL enforces the limit; see `migrations/baseline/19_project_access.sql`.
+"""
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+
+_SET_PROJECTS: Final = "SELECT set_config('runlane.projects', $1::uuid[]::text, true)"
+_LIMIT: Final = "SET LOCAL ROLE runlane_member; SET LOCAL search_path = runlane_member, public"
+_LIFT: Final = "SET LOCAL ROLE NONE; SET LOCAL search_path = DEFAULT"
+
+_limited: ContextVar[Connection | None] = ContextVar("limited_connection", default=None)
+
+
+@asynccontextmanager
+async def limit_to_projects(conn: Connection, project_ids: Collection[UUID] | None) -> AsyncIterator[None]:
+    """Let the rest of a `workspace_transaction` only read, and only these projects. None sets no limit."""
+    if project_ids is None:
+        yield
+        return
+    await conn.execute(_SET_PROJECTS, list(project_ids))
+    await conn.execute(_LIMIT)
+    token = _limited.set(conn)
+    try:
+        yield
+    finally:
+        _limited.reset(token)
+
+
+def is_limited(conn: Connection) -> bool:
+    return _limited.get() is conn
+
+
+@asynccontextmanager
+async def whole_workspace(conn: Connection) -> AsyncIterator[None]:
+    """Lift the limit of `limit_to_projects` for a block, if there is one.
+
+    Use it only with IDs that were read under the limit, and return nothing about other hosts from it.
+    """
+    if not is_limited(conn):
+        yield
+        return
+    token = _limited.set(None)
+    try:
+        async with conn.transaction():  # After an error, the savepoint restores the limit.
+            await conn.execute(_LIFT)
+            yield
+            await conn.execute(_LIMIT)
+    finally:
+        _limited.reset(token)
