@@ -22,7 +22,7 @@ _STATUSES: dict[Tone, str] = {
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
     "synced",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "unlisted dangling expiring unreachable moved needs_approval",
+    "reopened unlisted dangling expiring unreachable moved needs_approval",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
@@ -288,7 +288,7 @@ class Alerts(Block):
 @dataclass(frozen=True)
 class Stat:
     label: object
-    value: int
+    value: int | str
     path: str
 
 
@@ -303,10 +303,13 @@ class Chart(Block):
 
     title: str
     points: Mapping[str, Mapping[str, int]]
+    headline: int
+    shared_peak: int = 0
+    """The value of a full-height bar, for charts that are compared."""
 
     @property
-    def totals(self) -> list[int]:
-        return [sum(point.values()) for point in self.points.values()]
+    def peak(self) -> int:
+        return max(self.shared_peak, *(sum(point.values()) for point in self.points.values()))
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ PROJECT_ROUTES: Final = frozenset(
         "/inventory/services",
         "/inventory/services/{service_id:uuid}",
         "/inventory/urls",
+        "/progress",
         "/report",
         "/screenshots",
         "/screenshots/{screenshot_id:uuid}",

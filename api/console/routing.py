@@ -28,7 +28,7 @@ _PageT = TypeVar("_PageT", bound=Callable[..., Awaitable[View | Response | Defer
 _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
-    "Overview": ("/",),
+    "Overview": ("/", "/progress"),
     "Findings": ("/findings",),
     "Inventory": (
         "/inventory",

@@ -37,7 +37,7 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
         access.principal.require(Scope.RUNS_READ)
     filters = query.resolve(access.principal)
     report = await build_report(
-        access.conn, access.workspace_id, filters if query.status else filters.without("status")
+        access.conn, access.workspace_id, filters if query.status else filters.without("status"), query.days
     )
     headers = {
         "Content-Disposition": f'attachment; filename="runlane-report.{query.format}"',

@@ -4,13 +4,13 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.inventory.schemas import FindingFilters
 from api.schemas import ResponseModel
+from api.statistics.schemas import ProgressQuery
 from runlane.inventory.history import ChangeType, EntryKind
 from runlane.reports.formats import ReportFormat
 
 
-class ReportQuery(FindingFilters):
+class ReportQuery(ProgressQuery):
     format: ReportFormat = Field(ReportFormat.JSON, description="The file format.")
     run: UUID | None = Field(None, description="Report what this run observed. Also requires `runs:read`.")
 
@@ -21,6 +21,7 @@ class RunFindingCount(ResponseModel):
     severity: str
     is_exploited: bool
     is_possible: bool = Field(description="Whether the findings are unconfirmed.")
+    is_counted: bool = Field(description="False for `possible` exposures, which totals omit.")
     count: int
 
 

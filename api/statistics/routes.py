@@ -13,6 +13,7 @@ from api.schemas import Items
 from api.statistics.schemas import (
     LastRun,
     OpenFindings,
+    ProgressQuery,
     RebuildResult,
     StatisticPoint,
     StatisticQuery,
@@ -20,7 +21,7 @@ from api.statistics.schemas import (
     WorkspaceSummary,
 )
 from runlane.core.errors import NotFound
-from runlane.inventory.statistics import daily, summaries
+from runlane.inventory.statistics import daily, progress, summaries
 from runlane.inventory.statistics.model import select_metrics
 
 router = create_router("statistics")
@@ -36,6 +37,13 @@ async def get_statistics(
     request = daily.SeriesQuery(select_metrics(query.metric), query.days, query.until, query.by)
     points = await daily.read_series(access.conn, access.workspace_id, request)
     return Items[StatisticPoint].model_validate({"items": points})
+
+
+@router.get("/progress", responses=problems(NotFound))
+async def get_progress(access: ReadInventory, query: Annotated[ProgressQuery, Query()]) -> progress.Progress:
+    """Get open findings per day, their age, the median time to a verified fix and the share fixed on time."""
+    filters = query.resolve(access.principal)
+    return await progress.read_progress(access.conn, access.workspace_id, filters, query.days)
 
 
 @router.get("/workspace/summary")

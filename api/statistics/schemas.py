@@ -5,8 +5,10 @@ from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from api.inventory.schemas import FindingFilters
 from api.schemas import Printable, ResponseModel
 from runlane.inventory.statistics.model import MAX_DAYS, Granularity, StatisticKind
+from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.registry.lifecycle.states import RunStatus
 
 
@@ -18,11 +20,19 @@ class StatisticQuery(BaseModel):
     metric: list[Printable] = Field(
         default_factory=list,
         max_length=50,
-        description="A metric name or a prefix such as `findings`. Repeatable; defaults to all metrics.",
+        description="A metric name or a prefix such as `jobs`. Repeatable; defaults to all metrics.",
     )
     days: int = Field(30, ge=1, le=MAX_DAYS, description="The number of days to cover.")
     until: date | None = Field(None, description="The last day to include, in UTC. Defaults to today.")
     by: Granularity = Field(Granularity.DAY, description="The period of each point. Weeks start on Monday.")
+
+
+class ProgressQuery(FindingFilters):
+    """The findings and the period to measure. `status` is ignored."""
+
+    days: int = Field(
+        DEFAULT_DAYS, ge=1, le=MAX_DAYS, description="The days of progress, ending today (UTC)."
+    )
 
 
 class StatisticPoint(ResponseModel):
@@ -35,7 +45,7 @@ class StatisticPoint(ResponseModel):
 
 
 class OpenFindings(ResponseModel):
-    """Open findings by severity."""
+    """Open findings by severity, without `possible` exposures."""
 
     info: int
     low: int

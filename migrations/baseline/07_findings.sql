@@ -161,6 +161,62 @@ END $$;
 CREATE TRIGGER record_status AFTER UPDATE OF status ON vulnerabilities FOR EACH ROW
   WHEN (NEW.status <> OLD.status AND NEW.triage IS NULL) EXECUTE FUNCTION runlane_record_finding_status();
 
+CREATE TABLE finding_transitions (
+  id uuid PRIMARY KEY DEFAULT uuidv7(),
+  workspace_id uuid NOT NULL,
+  finding_id uuid NOT NULL,
+  previous_status text,
+  status text NOT NULL,
+  is_manual boolean NOT NULL DEFAULT false,
+  is_fix boolean NOT NULL DEFAULT false,
+  changed_at timestamptz NOT NULL,
+  detected_at timestamptz NOT NULL,
+  due_on date,
+  FOREIGN KEY (workspace_id, finding_id) REFERENCES vulnerabilities (workspace_id, id) ON DELETE CASCADE
+);
+COMMENT ON COLUMN finding_transitions.previous_status IS 'NULL for a new finding.';
+COMMENT ON COLUMN finding_transitions.is_fix IS 'Whether a scan has verified a fix.';
+COMMENT ON COLUMN finding_transitions.detected_at IS 'When it was first seen, or seen again after a verified fix.';
+CREATE INDEX finding_transitions_finding ON finding_transitions (finding_id, workspace_id, changed_at);
+
+CREATE FUNCTION runlane_record_new_findings() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO finding_transitions (workspace_id, finding_id, status, changed_at, detected_at)
+  SELECT workspace_id, id, status, first_seen, first_seen FROM new_rows;
+  RETURN NULL;
+END $$;
+CREATE TRIGGER record_new AFTER INSERT ON vulnerabilities REFERENCING new TABLE AS new_rows
+  FOR EACH STATEMENT EXECUTE FUNCTION runlane_record_new_findings();
+
+-- A scan's change is dated by its observation, but never before the previous change, so late results keep the order.
+-- An exposure also resolves when its advisory is corrected. That is no fix, unless its service was scanned again.
+CREATE FUNCTION runlane_record_finding_transition() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF NEW.first_seen <> OLD.first_seen THEN  -- An older result was imported.
+    UPDATE finding_transitions
+    SET detected_at = NEW.first_seen, changed_at = CASE WHEN previous_status IS NULL THEN NEW.first_seen ELSE changed_at END
+    WHERE finding_id = NEW.id AND detected_at = OLD.first_seen;
+  END IF;
+  INSERT INTO finding_transitions (workspace_id, finding_id, previous_status, status, is_manual, is_fix, changed_at,
+                                   detected_at, due_on)
+  SELECT NEW.workspace_id, NEW.id, OLD.status, NEW.status, NEW.triage IS NOT NULL,
+    NEW.status = 'resolved' AND NEW.triage IS NULL AND OLD.status IN ('open', 'confirmed', 'unreachable') AND (
+      NEW.verdict IS NULL OR EXISTS (SELECT FROM asset_services WHERE id = NEW.service_id AND last_seen > OLD.last_seen)),
+    changed.at,
+    CASE WHEN previous.is_fix OR previous.previous_status IS NULL AND previous.status = 'resolved' THEN changed.at
+         ELSE previous.detected_at END,
+    NEW.due_on
+  FROM (SELECT * FROM finding_transitions WHERE finding_id = NEW.id ORDER BY changed_at DESC, id DESC LIMIT 1) previous,
+    greatest(previous.changed_at, coalesce(
+      NEW.resolved_at, NEW.unreachable_at, NEW.closed_at, nullif(NEW.last_seen, OLD.last_seen), clock_timestamp()))
+    AS changed (at)
+  WHERE NEW.status <> OLD.status;
+  RETURN NULL;
+END $$ SET enable_seqscan = off SET jit = off;
+CREATE TRIGGER record_transition AFTER UPDATE OF status, first_seen ON vulnerabilities FOR EACH ROW
+  WHEN (NEW.status <> OLD.status OR NEW.first_seen <> OLD.first_seen)
+  EXECUTE FUNCTION runlane_record_finding_transition();
+
 CREATE TABLE finding_counts (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

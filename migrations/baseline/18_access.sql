@@ -17,7 +17,7 @@ REVOKE INSERT, UPDATE, DELETE ON audit_archives FROM runlane_system;
 REVOKE INSERT, DELETE ON notification_state FROM runlane_system;
 GRANT USAGE ON SEQUENCE notifications_seq TO runlane_system;
 -- Merges and feed loads analyze the tables that they fill.
-GRANT MAINTAIN ON finding_locations TO runlane_system;
+GRANT MAINTAIN ON finding_locations, finding_transitions TO runlane_system;
 GRANT MAINTAIN ON assets, ports, asset_services, technologies, urls, vulnerabilities, run_observations, feeds,
   asset_addresses, advisories, advisory_ranges, source_records TO runlane_system;
 
@@ -40,6 +40,7 @@ DECLARE
     assets, asset_addresses, asset_origins, host_marks, related_domains,
     project_assets, ports, asset_services, urls, technologies, http_responses,
     url_observations, screenshots, vulnerabilities, finding_locations, finding_activity, finding_counts,
+    finding_transitions,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,
     rate_shares, rate_waiters, blackout_windows,
     outbox_batches, audit_events, notification_rules, notification_mutes, notifications,

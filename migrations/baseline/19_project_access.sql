@@ -27,7 +27,7 @@ BEGIN
     -- As in the findings list's filter by project, an open finding does not count where it is clear.
     ('{vulnerabilities}', $sql$EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = vulnerabilities.id
        AND (l.status = 'open' OR vulnerabilities.status NOT IN ('open', 'confirmed')))$sql$),
-    ('{finding_activity}', of_finding),
+    ('{finding_activity, finding_transitions}', of_finding),
     ('{members}', 'project_ids IS NULL OR project_ids && ' || own_projects || '
        OR EXISTS (SELECT FROM vulnerabilities v WHERE v.assignee_id = members.id)'),
     -- Advisories describe products, not hosts.

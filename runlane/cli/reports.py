@@ -166,11 +166,14 @@ def print_report(report: Json, totals: Json) -> None:
     print()
     severities = Counter[object]()
     for group in get_field(totals, "findings", list[Json]):
-        severities[group["severity"]] += get_field(group, "count", int)
-    if (services := get_field(totals, "services", int)) or severities:
+        severities[group["severity"] if group["is_counted"] else None] += get_field(group, "count", int)
+    possible = severities.pop(None, 0)
+    if (services := get_field(totals, "services", int)) or severities or possible:
         counts = ", ".join(f"{count} {name}" for name, count in severities.items())
         total = f"{_count(services, 'service')}, {_count(severities.total(), 'finding')}"
         print(f"{total} ({counts})." if counts else f"{total}.")
+        if possible:
+            print(f"Not counted: {_count(possible, 'possible exposure')}.")
         if is_whole:
             print(*_describe_coverage(report), sep="\n")
     if is_whole and (suppressed := get_field(report, "suppressed", list[Json])):

@@ -10,14 +10,14 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.triage import IS_OPEN
+from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_COUNTED: Final = 1_000
 """The number of findings after which a count stops, so that its cost does not grow with the inventory."""
 
-IS_COUNTED: Final = f"v.{IS_OPEN} AND v.verdict IS DISTINCT FROM 'possible'"
-"""The SQL condition for the findings `v` in severity totals. A patched host can have `possible` exposures."""
+IS_COUNTED: Final = f"v.{IS_OPEN} AND v.verdict IS DISTINCT FROM '{UNCOUNTED_VERDICT}'"
+"""The SQL condition for the findings `v` that totals include."""
 
 Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""

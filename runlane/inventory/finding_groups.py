@@ -21,6 +21,7 @@ from runlane.inventory.queries import (
     FindingRow,
     InventoryFilter,
     facet_conditions,
+    is_counted,
     is_overdue,
     resolve_filter,
     select_findings,
@@ -42,6 +43,8 @@ class FindingCounts:
     """The number of matching findings, and how many each value of a filter would match instead of its own."""
 
     total: int
+    possible: int
+    """The `possible` exposures. Like all totals, `total`, `severity`, `exploited` and `overdue` omit them."""
     severity: dict[str, int]
     status: dict[str, int]
     kind: dict[str, int]
@@ -95,23 +98,24 @@ async def count_findings(
         .filter_by(workspace_id=workspace_id, id=counts.c.assignee_id)
         .label("assignee"),
         is_overdue(counts).label("is_overdue"),
+        is_counted(counts).label("is_counted"),
         *(condition.label(f"matches_{name}") for name, condition in conditions.items()),
     ]
     total = cast(func.sum(counts.c.findings), Integer)
     statement = select(*shown, total.label("findings")).group_by(*(each.name for each in shown))
     rows = await query.fetch_records(conn, statement.having(total > 0))
-    facets: dict[str, Counter[str]] = {name: Counter() for name in ("total", *_FACETS)}
+    facets: dict[str, Counter[str]] = {name: Counter() for name in ("total", "possible", *_FACETS)}
     for row in rows:
         values = {
-            "total": "all",
-            "severity": list(RecordSeverity)[row["severity_rank"] - 1].value,
             "status": row["status"],
             "kind": "exposure" if row["verdict"] else "finding",
             "verdict": row["verdict"],
             "assignee": row["assignee"] or UNASSIGNED,
-            "exploited": row["is_exploited"],
-            "overdue": row["is_overdue"],
+            "total" if row["is_counted"] else "possible": "all",
         }
+        if row["is_counted"]:
+            severity = list(RecordSeverity)[row["severity_rank"] - 1].value
+            values |= {"severity": severity, "exploited": row["is_exploited"], "overdue": row["is_overdue"]}
         failed = {name for name in conditions if not row[f"matches_{name}"]}
         for name, value in values.items():
             if value and failed <= {name}:
@@ -119,6 +123,7 @@ async def count_findings(
     is_cut = limit is not None and sum(row["findings"] for row in rows) > limit
     return FindingCounts(
         total=facets.pop("total").total(),
+        possible=facets.pop("possible").total(),
         exploited=facets.pop("exploited").total(),
         overdue=facets.pop("overdue").total(),
         is_partial=is_cut and not _is_precounted(filters),
@@ -128,10 +133,11 @@ async def count_findings(
 
 async def count_by_severity(conn: Connection, workspace_id: UUID) -> dict[str, int]:
     """Count a workspace's open findings of each severity, except `possible` exposures."""
-    counts = _select_counts(workspace_id, InventoryFilter()).c
+    source = _select_counts(workspace_id, InventoryFilter())
+    counts = source.c
     statement = (
         select(counts.severity_rank, cast(func.sum(counts.findings), Integer))
-        .where(counts.status.in_(OPEN_STATUSES), counts.verdict.is_distinct_from("possible"))
+        .where(counts.status.in_(OPEN_STATUSES), is_counted(source))
         .group_by(counts.severity_rank)
     )
     found = {row[0]: row[1] for row in await query.fetch_records(conn, statement)}

@@ -47,6 +47,8 @@ class ChangeType(StrEnum):
     """
 
     NEW = "new"
+    REOPENED = "reopened"
+    """A resolved or closed finding was detected again."""
     RETURNED = "returned"
     CHANGED = "changed"
     GONE = "gone"
@@ -276,10 +278,36 @@ def _state_sql(run: str, until: str, other_run: str) -> str:
   ) candidates ORDER BY rank LIMIT 1"""
 
 
+def _is_reopened_sql(observation: str, since: str) -> str:
+    """Build the condition that a scan reopened a finding between `since` and an observation of it."""
+    return f"""EXISTS (
+  SELECT FROM finding_transitions
+  WHERE finding_id = {observation}.entry_id AND workspace_id = $1 AND NOT is_manual AND status = 'open'
+    AND previous_status IN ('resolved', 'closed') AND changed_at <= {observation}.observed_at
+    AND changed_at > {since} OFFSET 0)"""
+
+
+_SEEN_BEFORE: Final = """(
+  SELECT max(observed_at) FROM run_observations
+  WHERE entry_id = o.entry_id AND observed_at < o.observed_at)"""
+
+_REOPENED: Final = f"""
+SELECT count(*) FROM run_observations o
+WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL
+  AND {_is_reopened_sql("o", _SEEN_BEFORE)}
+"""
+
+
+async def count_reopened(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
+    """Count the resolved or closed findings that a run detected again."""
+    return int(await conn.fetchval(_REOPENED, workspace_id, run_id))
+
+
 _DIFF: Final = f"""
 SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
   coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
-  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator
+  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator,
+  reopening.is_reopened
 FROM (SELECT DISTINCT entry_id FROM run_observations WHERE workspace_id = $1 AND run_id = ANY ($7)) e
 CROSS JOIN LATERAL ({_state_sql("$2", "$3", "NULL")}) after
 LEFT JOIN LATERAL ({_state_sql("$4", "coalesce($5, after.observed_at)", "$2")}) before ON true
@@ -287,7 +315,10 @@ JOIN assets a ON a.workspace_id = $1 AND a.id = after.asset_id
 JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
 LEFT JOIN asset_services s ON s.id = e.entry_id
 LEFT JOIN vulnerabilities v ON v.id = e.entry_id
-WHERE after.is_present <> coalesce(before.is_present, false)
+CROSS JOIN LATERAL (SELECT after.kind = 'finding' AND after.is_present
+  AND ($4 IS NULL OR NOT before.is_present)
+  AND {_is_reopened_sql("after", "before.observed_at")} AS is_reopened OFFSET 0) reopening
+WHERE after.is_present <> coalesce(before.is_present, false) OR reopening.is_reopened
    OR before.attributes || after.attributes <> after.attributes || before.attributes
    OR after.kind = 'service'
       AND NOT (before.attributes @> after.attributes OR before.attributes <@ after.attributes)
@@ -299,7 +330,7 @@ LIMIT $6
 async def diff_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
 ) -> RunDiff:
-    """Return the assets, services and findings that a scan run found to be new, changed or gone.
+    """Return the assets, services and findings that a scan run found to be new, back, changed or gone.
 
     By default, each entry that the run checked is compared with the previous scan of that entry. If
     `base_run_id` is given, the two runs are compared instead, from the older to the newer.
@@ -337,6 +368,8 @@ def _to_change(row: Record) -> Change:
         change = ChangeType.GONE
     elif row["was_present"] is None:
         change = ChangeType.NEW
+    elif row["is_reopened"]:
+        change = ChangeType.REOPENED
     else:
         change = ChangeType.CHANGED if row["was_present"] else ChangeType.RETURNED
     attributes = flatten(row["before"]) | flatten(row["after"])

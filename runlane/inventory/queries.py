@@ -36,7 +36,7 @@ from runlane.inventory.locations import MAX_LISTED, affected_sql
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, FindingStatus
+from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, UNCOUNTED_VERDICT, FindingStatus
 from runlane.scanning.tools.records import RecordSeverity
 
 
@@ -260,6 +260,10 @@ class FindingRow(_EntryRow):
     fixed_in: str | None
     sources: list[dict[str, object]]
 
+    @property
+    def is_counted(self) -> bool:
+        return self.verdict != UNCOUNTED_VERDICT
+
 
 @dataclass(frozen=True, slots=True)
 class ScreenshotRow:
@@ -424,6 +428,11 @@ def facet_conditions(
     if filters.overdue is not None:
         conditions["overdue"] = is_overdue(table) if filters.overdue else ~is_overdue(table)
     return conditions
+
+
+def is_counted(table: FromClause) -> query.Condition:
+    """Match the findings that totals include while they are open."""
+    return table.c.verdict.is_distinct_from(UNCOUNTED_VERDICT)
 
 
 def is_overdue(table: FromClause) -> query.Condition:

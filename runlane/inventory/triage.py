@@ -61,6 +61,12 @@ IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}
 IS_UNSETTLED: Final = "status IN ('open', 'confirmed', 'unreachable')"
 """The SQL condition for a finding that a scan may resolve. Prefix it with the table alias."""
 
+UNCOUNTED_VERDICT: Final = "possible"
+"""The one rule for totals: they count each open finding once, except the exposures with this verdict.
+
+A patched host can have many of those, so they are listed and counted separately.
+"""
+
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
 _ALERTING_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
 """An unreachable finding opens again without an alert, so a rise in its severity cannot wait until then."""

@@ -86,6 +86,7 @@ def _render_html(report: "Report") -> bytes:
 def _load_template() -> "Template":
     import jinja2
 
+    from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures
     from runlane.scanning.tools.products import merge_labels, omit_binary
 
     environment = jinja2.Environment(
@@ -96,5 +97,8 @@ def _load_template() -> "Template":
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.filters.update(merge_labels=merge_labels, omit_binary=omit_binary)
+    environment.filters.update(
+        merge_labels=merge_labels, omit_binary=omit_binary, format_figures=format_figures
+    )
+    environment.globals.update(progress_labels=LABELS, progress_explanation=EXPLANATION)
     return environment.get_template("report.html")

@@ -20,6 +20,7 @@ from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
 from runlane.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
 from runlane.inventory.scopes import name_scope
+from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.inventory.targets.selection import targets_in
 from runlane.inventory.triage import FindingStatus
 from runlane.knowledge import coverage
@@ -67,7 +68,7 @@ class Report:
     warnings: list[str]
     """Reasons not to take the absence of findings as a clean result."""
     severities: dict[str, int]
-    """The number of `findings` of each severity, most severe first."""
+    """The number of `findings` of each severity, most severe first, without `possible` exposures."""
     findings: list[FindingRow]
     """Including exposures, the riskiest first."""
     suppressed: list[FindingRow]
@@ -88,10 +89,13 @@ class Report:
     diff: RunDiff | None = None
 
 
-async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
+async def build_report(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int = DEFAULT_DAYS
+) -> Report:
     """Build a report of the findings that match `filters`, with their hosts and services.
 
-    It shows the current inventory, without resolved or closed findings unless `filters.status` names them.
+    It shows the current inventory, without resolved or closed findings unless `filters.status` names them,
+    and the progress of the last `days` days.
     With a run, it shows what the run observed at the time. The exceptions are fields whose past values are
     not stored, such as a finding's evidence and triage status: these show their current values.
 
@@ -102,7 +106,7 @@ async def build_report(conn: Connection, workspace_id: UUID, filters: InventoryF
     filters = await queries.resolve_filter(conn, workspace_id, filters)
     if filters.run_id is not None:
         return await _build_run_report(conn, workspace_id, filters.run_id, filters)
-    report = await _read_inventory(conn, workspace_id, filters)
+    report = await _read_inventory(conn, workspace_id, filters, days)
     if not report.services and not report.findings and filters.names <= _HOST_FILTERS:
         report.warnings.append("No services are recorded. The targets may not have been scanned or reached.")
     if stale := sum(service.stale_at is not None for service in report.services):
@@ -149,7 +153,9 @@ async def _build_run_report(
     return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)
 
 
-async def _read_inventory(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> Report:
+async def _read_inventory(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int = DEFAULT_DAYS
+) -> Report:
     described = await _describe_filters(conn, workspace_id, filters)
     unresolved = [
         each for each in FindingStatus if each not in (FindingStatus.RESOLVED, FindingStatus.CLOSED)
@@ -185,13 +191,15 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         generated_at=datetime.now(UTC),
         targets=sorted((row["value"] for row in scope), key=_host_order),
         warnings=[f"The results of deleted targets are omitted: {', '.join(deleted)}."] if deleted else [],
-        severities={name: sum(row.severity == name for row in active) for name in SEVERITIES},
+        severities={
+            name: sum(row.severity == name and row.is_counted for row in active) for name in SEVERITIES
+        },
         findings=active,
         suppressed=[row for row in findings if row.status in SUPPRESSED],
         resolved=[row for row in findings if row.status in fixed],
         unreachable=[row for row in findings if row.status in gone],
         filters=described,
-        overview=await build_overview(conn, workspace_id, filters, active),
+        overview=await build_overview(conn, workspace_id, filters, active, days),
         checks=checks,
         has_exploitation_data=await coverage.has_exploitation_data(conn, workspace_id),
         coverage=[

@@ -9,7 +9,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_observations, vulnerabilities
 from runlane.inventory import history
-from runlane.inventory.queries import InventoryFilter, select_findings, select_services
+from runlane.inventory.queries import InventoryFilter, is_counted, select_findings, select_services
 from runlane.knowledge.coverage import has_exploitation_data
 from runlane.registry.runs.queries import get_run_summary
 from runlane.reports.model import SUPPRESSED
@@ -21,6 +21,7 @@ class FindingCount:
     severity: str
     is_exploited: bool
     is_possible: bool
+    is_counted: bool
     count: int
 
 
@@ -49,6 +50,7 @@ async def count_run_results(conn: Connection, workspace_id: UUID, run_id: UUID) 
         func.coalesce(v.severity_override, observed, v.severity).label("severity"),
         v.is_exploited,
         is_possible.label("is_possible"),
+        is_counted(vulnerabilities).label("is_counted"),
     )
     rows = findings.where(v.status.not_in(SUPPRESSED)).subquery()
     groups = select(rows, func.count().label("count")).group_by(*rows.c)

@@ -117,6 +117,10 @@ def _totals(counts: FindingCounts, given: dict[str, object]) -> list[object]:
             for name, count in (("exploited", counts.exploited), ("overdue", counts.overdue))
             if count
         ),
+        counts.possible
+        and Link(
+            f"and {counts.possible:,} possible", with_query("/findings", **given | {"verdict": "possible"})
+        ),
     ]
 
 

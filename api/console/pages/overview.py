@@ -7,7 +7,6 @@ from typing import Final
 from api.console.components import (
     Alerts,
     Block,
-    Chart,
     Column,
     Lines,
     Link,
@@ -29,6 +28,7 @@ from api.console.pages.inventory import (
     describe_service,
     rate_certificate,
 )
+from api.console.pages.progress import load_recent_progress
 from api.console.pages.runs import is_blocked, load_run_columns
 from api.console.pages.steps import load_approvals
 from api.console.pages.targets import summarize
@@ -37,20 +37,18 @@ from api.dependencies import PageQuery
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.integrations.routes import list_integrations
-from api.inventory.routes import list_findings, list_services
-from api.inventory.schemas import FindingQuery, ServiceQuery
+from api.inventory.routes import count_findings, list_findings, list_services
+from api.inventory.schemas import FindingFilters, FindingQuery, ServiceQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
-from api.statistics.routes import get_statistics, get_workspace_summary
-from api.statistics.schemas import StatisticQuery
+from api.statistics.routes import get_workspace_summary
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
 from runlane.inventory import counts, surface
 from runlane.workspaces.api_keys import Scope
 
-TREND_DAYS: Final = 30
 _MAX_COUNTED: Final = 100
 _ROWS: Final = 5
 _NONE_NEW: Final = "None in the last 7 days."
@@ -70,14 +68,14 @@ async def show_overview(context: Context) -> View:
         if summary.targets:
             new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
             overdue = await _load_findings(
-                context, "Overdue findings", "Nothing is past its due date.", overdue="true"
+                context, "Overdue findings", "No finding that has a due date is past it.", overdue="true"
             )
             blocks += [
                 summarize(summary),
+                *await load_recent_progress(context),
                 Row([await _load_worst_hosts(context), new]),
                 await _load_new_surface(context),
                 Row([await _load_certificates(context), overdue]),
-                None if context.access.principal.is_limited else await _load_trends(context),
             ]
         elif context.access.principal.is_limited:
             blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
@@ -164,19 +162,6 @@ async def _load_certificates(context: Context) -> Table:
     )
 
 
-async def _load_trends(context: Context) -> Row:
-    today, charts = datetime.now(UTC).date(), []
-    for verb in ("detected", "resolved"):
-        query = validate(StatisticQuery, {"metric": [f"findings.{verb}"], "days": TREND_DAYS, "until": today})
-        days: dict[str, dict[str, int]] = {
-            f"{today - timedelta(days=age):%b %d}": {} for age in reversed(range(TREND_DAYS))
-        }
-        for point in (await get_statistics(context.access, query)).items:
-            days[f"{point.since:%b %d}"][point.metric.rpartition(".")[2]] = point.value
-        charts.append(Chart(f"Findings {verb}", days))
-    return Row(charts)
-
-
 async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] | None]:
     access, limit = context.access, {"limit": _MAX_COUNTED}
 
@@ -187,15 +172,15 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         return (Status(status), Link(f"{count} {text}", path)) if rows else None
 
     if context.can(Scope.INVENTORY_READ):
-        exploited = await list_findings(access, validate(FindingQuery, {**limit, "exploited": True}))
-        yield report(
-            exploited.items, "affected", "finding", "exploited in the wild", "/findings?exploited=true"
-        )
-        critical = {**limit, "status": ["open"], "severity": ["critical"], "sort": "-severity"}
-        findings = await list_findings(access, validate(FindingQuery, critical))
-        yield report(
-            findings.items, "open", "critical finding", "to triage", "/findings?status=open&severity=critical"
-        )
+        for status, noun, text, filters in (
+            ("affected", "finding", "exploited in the wild", {"exploited": "true"}),
+            ("open", "critical finding", "to triage", {"status": "open", "severity": "critical"}),
+        ):
+            if total := (await count_findings(access, validate(FindingFilters, filters))).total:
+                yield (
+                    Status(status),
+                    Link(f"{plural(total, noun)} {text}", with_query("/findings", **filters)),
+                )
     if context.can(Scope.RUNS_READ):
         running = await list_runs(access, validate(RunQuery, {**limit, "status": ["running"]}))
         blocked = [run for run in running.items if is_blocked(run)]

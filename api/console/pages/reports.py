@@ -100,7 +100,8 @@ async def download_report(context: Context) -> Form:
         for name, values in given.items()
     ]
     formats = Field("format", help="", choices={name: name.upper() for name in ReportFormat}, default="html")
-    fields = [formats, *(Field(name, kind="hidden") for name in given)]
+    days = Field("days", "Days of progress", "", kind="hidden" if "run" in given else "")
+    fields = [formats, days, *(Field(name, kind="hidden") for name in given)]
     return Form(
         f"The report covers {'; '.join(scope) or 'the whole workspace'}.",
         partial(rest.download_report, context.access),

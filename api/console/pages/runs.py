@@ -39,7 +39,7 @@ from api.runs import routes as rest
 from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
 from api.schemas import ScopeParams
 from runlane.core import names
-from runlane.inventory import counts
+from runlane.inventory import counts, history
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import Condition
@@ -175,6 +175,8 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
         new = await counts.count_new(context.access.conn, context.access.workspace_id, run.id)
         worst = "".join(f", {new[name]:,} {name}" for name in SEVERITIES[:2] if name in new)
         text = plural(sum(new.values()), "new finding") + worst
+        if reopened := await history.count_reopened(context.access.conn, context.access.workspace_id, run.id):
+            text += f"; {reopened:,} reopened"
         parts.insert(0, Link(text, f"/runs/{run.id}/changes?kind=finding"))
     parts += [
         Link(f"{count:,} {humanize(status).lower()}", f"/jobs?run={run.id}&status={status}")

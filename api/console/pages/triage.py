@@ -80,7 +80,8 @@ async def triage_matches(context: Context) -> Form:
     access, values = context.access, parse_qs(context.values.get("matching", [""])[0].removeprefix("?"))
     access.principal.require(Scope.INVENTORY_READ)
     filters = parse(FindingFilters, values)
-    total = (await rest.count_findings(access, filters)).total
+    counts = await rest.count_findings(access, filters)
+    total = counts.total + counts.possible
     first = await rest.list_findings(access, parse(FindingQuery, values | {"limit": [str(_MAX_PREVIEWED)]}))
 
     async def submit(body: TriageForm) -> Done:

@@ -83,6 +83,8 @@ _NOT_FINDING_DETAILS: Final = (
     "service_id", "host", "port", "url", "triage", "sources", "group_key", "tickets",
 )  # fmt: skip
 
+_Days = Annotated[int, typer.Option("--days", min=1, max=400, help="Days of progress, ending today (UTC).")]
+
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options of a scope and `_FILTERS`, as a query in its first parameter."""
@@ -129,12 +131,29 @@ def list_groups(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: J
 @app.command("count")
 @_with_filters
 def count_findings(filters: Query, as_json: JsonFlag = False) -> None:
-    """Count open findings."""
+    """Count open findings. Possible exposures are counted separately."""
     with open_client() as client:
         counts = client.get("/v1/findings/counts", filters)
     print_resource(
-        counts, [(name.upper(), counts[name]) for name in ("total", "exploited", "overdue")], as_json=as_json
+        counts,
+        [(name.upper(), counts[name]) for name in ("total", "exploited", "overdue", "possible")],
+        as_json=as_json,
     )
+
+
+@app.command("progress")
+@_with_filters
+def show_progress(filters: Query, days: _Days = 30, as_json: JsonFlag = False) -> None:
+    """Show how the open findings have changed, their age, and the time to a verified fix."""
+    with open_client() as client:
+        progress = client.get("/v1/progress", {**filters, "days": days})
+    total = get_field(progress, "total", Json)
+    pairs = [
+        (name.replace("_", " "), round(value, 2) if isinstance(value, float) else value)
+        for name, value in (total | get_field(total, "ages", Json)).items()
+        if name != "ages"
+    ]
+    print_resource(progress, pairs, as_json=as_json)
 
 
 @app.command("show")
@@ -295,13 +314,14 @@ def report(
         ReportFormat | None,
         typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
     ] = None,
+    days: _Days = 30,
 ) -> None:
     """Export a report of the workspace, or of what matches the filters."""
     if output is not None:
         require_writable(output)
         report_format = report_format or infer_format(output)
     with open_client() as client:
-        body = download_report(client, filters, report_format or ReportFormat.JSON)
+        body = download_report(client, {**filters, "days": days}, report_format or ReportFormat.JSON)
     if output is not None:
         write_report(output, body)
         note(f"Wrote {output}.")

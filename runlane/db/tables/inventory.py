@@ -383,6 +383,23 @@ finding_activity = table(
     index("finding_activity_finding", "finding_id, id"),
 )
 
+# The creation of a finding or a change of its status, recorded by triggers.
+finding_transitions = table(
+    "finding_transitions",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("finding_id", sa.Uuid),
+    nullable("previous_status", sa.Text),  # NULL for a new finding.
+    required("status", sa.Text),
+    required("is_manual", sa.Boolean, default="false"),
+    required("is_fix", sa.Boolean, default="false"),  # Whether a scan has verified a fix.
+    required("changed_at", Timestamp),
+    required("detected_at", Timestamp),  # When it was first seen, or seen again after a verified fix.
+    nullable("due_on", sa.Date),
+    tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
+    index("finding_transitions_finding", "finding_id, workspace_id, changed_at"),
+)
+
 # The number of findings with these values, kept by triggers. Concurrent writers leave several rows for the
 # same values, even negative ones, so always read the sum.
 finding_counts = table(

@@ -77,8 +77,7 @@ WITH due AS (
   LIMIT $1
 ), counted AS (
   SELECT due.id, due.day, count(t.id) AS targets, sum(s.assets) AS assets, sum(s.own_ports) AS ports,
-         sum(s.own_services) AS services, sum(s.findings_info) AS info, sum(s.findings_low) AS low,
-         sum(s.findings_medium) AS medium, sum(s.findings_high) AS high, sum(s.findings_critical) AS critical
+         sum(s.own_services) AS services
   FROM due
   LEFT JOIN LATERAL (SELECT * FROM {OUTERMOST_TARGETS} t WHERE t.workspace_id = due.id OFFSET 0) t ON true
   LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id AND t.is_outermost
@@ -88,9 +87,7 @@ WITH due AS (
   SELECT c.id, gauge.metric, c.day, coalesce(gauge.value, 0)
   FROM counted c CROSS JOIN LATERAL (VALUES
     ('live.targets', c.targets), ('live.hosts', c.assets), ('live.ports', c.ports),
-    ('live.services', c.services), ('live.findings.info', c.info), ('live.findings.low', c.low),
-    ('live.findings.medium', c.medium), ('live.findings.high', c.high),
-    ('live.findings.critical', c.critical)) AS gauge (metric, value)
+    ('live.services', c.services)) AS gauge (metric, value)
   ORDER BY c.id, gauge.metric
   ON CONFLICT DO NOTHING
   RETURNING workspace_id, metric, day

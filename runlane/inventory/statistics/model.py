@@ -16,7 +16,6 @@ from uuid import UUID
 
 from runlane.bridge.events import BusEvent, Envelope
 from runlane.core.errors import Invalid
-from runlane.scanning.tools.records import RecordSeverity
 
 MAX_DAYS: Final = 400
 """The longest period that one query may cover."""
@@ -45,12 +44,9 @@ EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
         "workflow.run.completed": "runs.completed",
         "workflow.run.failed": "runs.failed",
         "workflow.run.cancelled": "runs.cancelled",
-        "vulnerability.detected": "findings.detected",
-        "vulnerability.reopened": "findings.reopened",
-        "vulnerability.resolved": "findings.resolved",
     }
 )
-"""The counter that each event type increments. Finding counters get the severity as a suffix."""
+"""The counter that each event type increments."""
 
 _TARGET_EVENTS: Final = frozenset(
     {"target.created", "asset.discovered", "asset.updated", "asset.disappeared", "asset.deleted"}
@@ -84,18 +80,11 @@ class Granularity(StrEnum):
     MONTH = "month"
 
 
-def _expand_severities(metrics: Iterable[str]) -> Iterable[str]:
-    for metric in metrics:
-        yield from (
-            [f"{metric}.{severity}" for severity in RecordSeverity] if "findings" in metric else [metric]
-        )
-
-
-_GAUGES: Final = ("live.targets", "live.hosts", "live.ports", "live.services", "live.findings")
+_GAUGES: Final = ("live.targets", "live.hosts", "live.ports", "live.services")
 
 METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(
-    dict.fromkeys(_expand_severities(EVENT_COUNTERS.values()), StatisticKind.COUNTER)
-    | dict.fromkeys(_expand_severities(_GAUGES), StatisticKind.GAUGE)
+    dict.fromkeys(EVENT_COUNTERS.values(), StatisticKind.COUNTER)
+    | dict.fromkeys(_GAUGES, StatisticKind.GAUGE)
 )
 
 
@@ -134,14 +123,11 @@ class AffectedResources(NamedTuple):
 
 
 def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
-    """Return how much these events add to each daily counter.
-
-    Raises `event.malformed` if an event about a finding has no valid severity.
-    """
+    """Return how much these events add to each daily counter."""
     by_time = Counter(
-        (event.envelope.workspace_id, event.time, _counter_name(event.envelope))
+        (event.envelope.workspace_id, event.time, EVENT_COUNTERS[event.envelope.type])
         for event in events
-        if event.envelope.type in EVENT_COUNTERS and not event.envelope.data.get("previous_severity")
+        if event.envelope.type in EVENT_COUNTERS
     )
     counts: Counter[CounterKey] = Counter()
     for (workspace_id, time, metric), count in by_time.items():
@@ -166,18 +152,6 @@ def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
         elif envelope.type in _RUN_EVENTS:
             affected.runs.add((envelope.workspace_id, _read_id(envelope, "run_id")))
     return affected
-
-
-def _counter_name(envelope: Envelope) -> str:
-    metric = EVENT_COUNTERS[envelope.type]
-    if not metric.startswith("findings."):
-        return metric
-    try:
-        return f"{metric}.{RecordSeverity(str(envelope.data.get('severity')))}"
-    except ValueError as error:
-        raise Invalid(
-            f"Field 'severity' of event '{envelope.type}' is missing or invalid.", code="event.malformed"
-        ) from error
 
 
 def _read_id(envelope: Envelope, name: str) -> UUID:

@@ -38,7 +38,7 @@ SCOPE_FAMILIES = {
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
-    "inventory": "hosts services urls findings screenshots report statistics workspace",
+    "inventory": "hosts services urls findings screenshots report progress statistics workspace",
     "advisories": "advisories",
     "events": "events dead-letters",
     "notifications": "notifications",

@@ -61,7 +61,8 @@ class Queue:
         """List the matches, after comparing their number with the total and the groups."""
         rows = (await self.get(f"findings?{filters}"))["items"]
         groups = (await self.get(f"findings/groups?{filters}"))["items"]
-        total = (await self.get(f"findings/counts?{filters}"))["total"]
+        counts = await self.get(f"findings/counts?{filters}")
+        total = counts["total"] + counts["possible"]
         assert total == sum(group["findings"] for group in groups) == len(rows), filters
         return [row["check_id"] for row in rows]
 
@@ -123,7 +124,7 @@ async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> No
     }.items():
         assert await queue.checks(filters) == expected.split(), filters
     counts = await queue.get("findings/counts?severity=high,low")
-    assert counts["severity"] == {"critical": 3, "medium": 1, "low": 1, "info": 1}
+    assert counts["severity"] == {"critical": 2, "medium": 1, "low": 1, "info": 1}
     assert (counts["status"], counts["assignee"]) == ({"open": 1, "false_positive": 1}, {MEMBER: 1})
 
 
@@ -136,7 +137,7 @@ async def test_only_counts_that_read_findings_stop_at_the_limit(queue: Queue, ap
             for text in (None, "lab", "shop")
         ]
 
-    assert [(each.total, each.is_partial) for each in counts] == [(7, False), (3, True), (2, False)]
+    assert [(each.total, each.is_partial) for each in counts] == [(6, False), (3, True), (2, False)]
 
 
 async def test_concurrent_writers_keep_the_counts_without_waiting(queue: Queue, api: ApiHarness) -> None:
@@ -197,7 +198,7 @@ async def test_unreachable_finding_is_not_reported_as_fixed(queue: Queue, api: A
     report, sarif = await queue.get("report"), await queue.get("report?format=sarif")
 
     assert [row["status_reason"] for row in report["unreachable"]] == ["Port 80 is closed."]
-    assert (report["overview"]["trend"]["resolved"], report["overview"]["trend"]["unverified"]) == (0, 1)
+    assert [report["overview"]["progress"]["total"][name] for name in ("fixed", "dismissed")] == [0, 1]
     assert "hsts" in {result["ruleId"] for result in sarif["runs"][0]["results"]}
 
     await queue.change("hsts", status="closed", reason="Retired")
@@ -289,13 +290,14 @@ async def test_filtered_report_names_no_other_host(queue: Queue) -> None:
 async def test_report_opens_with_a_summary(queue: Queue) -> None:
     await queue.change("hsts", status="resolved", reason="Fixed")
 
-    summary = text_of(await queue.caller.http.get("/v1/report?format=html"), "header")
+    summary = text_of(await queue.caller.http.get("/v1/report?format=html"), "header, main > p")
     fixed = await queue.get("report?status=resolved")
 
     for text in (
-        "6 open findings on 2 hosts, 5 of them critical or high. Attackers are known to exploit 1.",
+        "5 open findings on 2 hosts, 4 of them critical or high. Attackers are known to exploit 1.",
         "The oldest was found 40 days ago.",
-        "6 new and 1 resolved, from 1 open before.",
+        "Listed but not counted: 1 possible exposure",
+        "From 1 to 5 open findings: 5 new, 0 reopened, 0 fixed and verified by a scan, and 1 triaged",
         f"high {UPGRADE} closes 3 Exploited",
         "Worst hosts app.lab.test 1 critical 2 high 1 medium shop.lab.test",
         "What was checked No completed checks are on record.",
@@ -354,8 +356,9 @@ async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue,
         await console.submit(form, {"accepted_until": "2999-01-01", "reason": "Later", "assignee": "none"})
         detail = await console.open(links_of(upgrade, "tbody a")[0])
 
-    assert "7 findings" in text_of(groups)
-    assert "Critical (3)" in text_of(groups, ".filters")
+    assert "6 findings" in text_of(groups)
+    assert "and 1 possible" in text_of(groups)
+    assert "Critical (2)" in text_of(groups, ".filters")
     assert [each["upgrade"] for each in report.json()["findings"]] == [UPGRADE] * 3
     assert await queue.checks() == ["env", "env", "hsts", "backported"]
     assert text_of(detail, "main h2").startswith("Evidence")

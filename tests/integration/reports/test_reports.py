@@ -102,7 +102,7 @@ async def test_diff_and_report_of_older_runs_ignore_later_scans(
     assert await changes(owner, first) == {("new", each) for each in ("app.lab.test", SSH, WEB, GIT)}
     assert await changes(owner, second) == edits
     assert await changes(owner, third) == set()
-    assert await changes(owner, fourth) == {("returned", GIT), ("returned", SSH)}
+    assert await changes(owner, fourth) == {("reopened", GIT), ("returned", SSH)}
     assert await changes(owner, fifth) == {("gone", WEB), ("gone", GIT), ("gone", ENV)}
     assert await changes(owner, third, base=first) == await changes(owner, first, base=third) == edits
     assert await changes(owner, fourth, base=first) == {("new", ENV), ("changed", WEB)}

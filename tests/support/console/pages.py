@@ -7,6 +7,7 @@ from tests.support.console.seed import HOSTILE
 
 CONTENT: Final = {
     "/": "2 work items failed",
+    "/progress": "By project",
     "/account": "Permission group operators",
     "/notifications": "Critical: Environment file exposed",
     "/findings": "Notes Critical Environment file exposed",

@@ -51,13 +51,6 @@ _SITES: Final = {
 """By host: page title, product, version, and a finding's severity, name and path."""
 _CALLS: Final = count(1_000_000)
 
-_HISTORY: Final = """
-INSERT INTO daily_statistics (workspace_id, metric, day, value)
-SELECT $1, metric, current_date - age, 1 + abs(hashtext(metric || age)) % 7
-FROM unnest('{findings.detected.low,findings.resolved.low,hosts.discovered}'::text[]) metric,
-     generate_series(1, 29) age
-WHERE hashtext(age || metric) % 4 <> 0
-"""
 _LOOKUPS: Final = {
     "job_id": "jobs WHERE status = 'failed'",
     "completed_job_id": "jobs WHERE step_id = 'findings'",
@@ -161,7 +154,6 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     (waiting,) = await queue.add(item(3, after=(failed[0],)))
     ids |= {"item_id": str(failed[0]), "other_item_id": str(failed[1]), "pending_item_id": str(waiting)}
     await pool.execute(INSERT_DEAD_LETTERS, workspace_id, "integrations", "job.failed", 2)
-    await pool.execute(_HISTORY, workspace_id)
     await run_lanes(api)
     for name, source in _LOOKUPS.items():
         statement = f"SELECT id FROM {source} AND workspace_id = $1 ORDER BY id DESC"  # noqa: S608

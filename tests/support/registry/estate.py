@@ -7,7 +7,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bridge.events import BusEvent
+from runlane.bridge.events import BusEvent, Envelope
 from runlane.db.connection import Record
 from runlane.inventory.assets import list_known_names
 from runlane.registry.jobs import admission
@@ -47,6 +47,7 @@ class Estate:
     reasons: dict[str, JobReason] = field(default_factory=dict)
     """What keeps a host's checks from finishing."""
     events: Counter[str] = field(default_factory=Counter)
+    envelopes: list[Envelope] = field(default_factory=list)
     checked: list[tuple[str, str, int]] = field(default_factory=list)
     """The tool, address and port of the latest run's checks."""
 
@@ -99,6 +100,7 @@ class Estate:
                     result = replace(result, complete=False, reason=reason)
                 merged = await harness.merge(category, result)
                 self.events.update(types(merged))
+                self.envelopes += merged.envelopes
                 async with self.api.pool.acquire() as conn, conn.transaction():
                     sink, events = (
                         IntegrationsSink(),

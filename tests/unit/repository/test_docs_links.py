@@ -85,7 +85,7 @@ def test_mentioned_paths_exist(page: Path) -> None:
 
 
 def test_mentioned_modules_exist() -> None:
-    modules = {name for page in PAGES for name in re.findall(r"python -m ([a-z_.]+)", page.read_text())}
+    modules = {name for page in PAGES for name in re.findall(r"python -m ([a-z0-9_.]+)", page.read_text())}
 
     assert [name for name in modules if find_spec(name) is None] == []
 

@@ -1,6 +1,5 @@
 """Events and alerts for a finding whose severity changes."""
 
-from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
@@ -10,8 +9,9 @@ from runlane.alerts.integrations.model import IntegrationKind, Preset, list_pres
 from runlane.alerts.messages.service import load_titles
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import BusEvent, Envelope
-from runlane.inventory.statistics.model import count_events
+from runlane.bridge.events import Envelope
+from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.statistics.progress import read_progress
 from runlane.inventory.triage import reopen_expired, update_findings
 from runlane.scanning.tools import Category
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness
@@ -135,8 +135,9 @@ async def test_override_emits_one_event_and_counts_no_new_finding(
     events = await apply_steps(merge_harness, ["low", CRITICAL], monkeypatch)
 
     assert [event.data["previous_severity"] for event in events] == [None, "low"]
-    counts = count_events(BusEvent(event, 1, datetime.now(UTC)) for event in events)
-    assert [key.metric for key in counts.elements()] == ["findings.detected.low"]
+    async with merge_harness.pool.acquire() as conn:
+        progress = await read_progress(conn, merge_harness.workspace_id, InventoryFilter())
+    assert progress.total.open_before + progress.total.new == progress.total.open == 1
 
 
 async def test_tracker_learns_the_end_of_a_finding_that_fell_below_its_minimum(

@@ -72,7 +72,7 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
         assert_headers(download, "sandbox")
     for path, rows in SEARCHES.items():
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
-    for stat in select(await console.open("/"), ".stats a"):
+    for stat in select(await console.open("/"), ".stats a:not([href*='/progress'])"):
         listed = await console.open(str(stat.attributes["href"]).removeprefix("/console"))
         if listed.url.path.endswith("/findings"):
             listed = await console.open(f"/findings?{listed.url.query.decode()}&view=list")

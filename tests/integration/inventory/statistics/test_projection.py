@@ -160,9 +160,6 @@ async def test_summary_matches_the_inventory_despite_reordered_and_repeated_even
         "ports.closed": 1,
         "services.discovered": 3,
         "services.closed": 1,
-        "findings.detected.high": 2,
-        "findings.resolved.high": 2,
-        "findings.reopened.high": 1,
         "runs.started": 1,
         "runs.completed": 1,
     }

@@ -11,7 +11,6 @@ from runlane.inventory.statistics.model import (
     METRICS,
     PROJECTED_EVENTS,
     CounterKey,
-    StatisticKind,
     count_events,
     find_affected,
     select_metrics,
@@ -42,16 +41,6 @@ def test_events_are_counted_on_the_utc_day_they_occurred() -> None:
     }
 
 
-def test_findings_are_counted_by_their_required_severity() -> None:
-    (key,) = count_events([event("vulnerability.detected", severity="high")])
-
-    assert key.metric == "findings.detected.high"
-    assert METRICS[key.metric] is StatisticKind.COUNTER
-    for severity in (None, "urgent"):
-        with pytest.raises(Invalid):
-            count_events([event("vulnerability.detected", severity=severity)])
-
-
 def test_affected_resources_come_from_required_event_ids() -> None:
     target, asset, run, finding = uuid4(), uuid4(), uuid4(), uuid4()
     found = find_affected(
@@ -69,10 +58,7 @@ def test_affected_resources_come_from_required_event_ids() -> None:
 
 
 def test_metrics_are_selected_by_name_or_prefix() -> None:
-    assert select_metrics(["jobs.failed", "live.findings"]) == [
-        "jobs.failed", "live.findings.critical", "live.findings.high", "live.findings.info",
-        "live.findings.low", "live.findings.medium",
-    ]  # fmt: skip
+    assert select_metrics(["jobs.failed", "ports"]) == ["jobs.failed", "ports.closed", "ports.opened"]
     assert select_metrics([]) == sorted(METRICS)
     for pattern in ("job", "jobs.", "", "jobs.failed.x"):
         with pytest.raises(Invalid):

@@ -1,0 +1,37 @@
+"""The wording of progress figures, which the console and reports share."""
+
+from typing import Final
+
+from runlane.inventory.statistics.progress import ProgressFigures
+
+LABELS: Final = {
+    "open": "Open",
+    "new": "New",
+    "reopened": "Reopened",
+    "fixed": "Fixed",
+    "median_days_to_fix": "Time to fix",
+    "on_time_share": "On time",
+    "median_age_days": "Median age",
+    "overdue": "Overdue",
+}
+EXPLANATION: Final = (
+    "Time to fix is the median of the fixes that a scan verified. Overdue findings count as not on time."
+)
+
+
+def format_figures(figures: ProgressFigures) -> dict[str, str]:
+    """Return a text for each key of `LABELS`. A figure without data is a dash, never zero."""
+    due = figures.fixed_on_time + figures.fixed_late + figures.overdue
+    texts = {
+        "median_days_to_fix": _format_days(figures.median_days_to_fix),
+        "median_age_days": _format_days(figures.median_age_days),
+        # Rounded down, so that 100% means all.
+        "on_time_share": f"{100 * figures.fixed_on_time // due}%" if due else "–",
+    }
+    return {name: texts.get(name) or f"{getattr(figures, name):,}" for name in LABELS}
+
+
+def _format_days(days: float | None) -> str:
+    if days is None:
+        return "–"
+    return "< 1 day" if days < 1 else "1 day" if round(days) == 1 else f"{round(days):,} days"
