@@ -20,7 +20,7 @@ Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing syncing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
-    "synced",
+    "synced loaded",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
     "reopened unlisted dangling expiring unreachable moved needs_approval",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
@@ -162,6 +162,7 @@ class Column:
     value: str | Callable[[Any], object]
     size: Literal["xs", "s", "m", "auto"] = "auto"
     sort: str | None = None
+    """The value of the `sort` parameter that puts the column in ascending order."""
 
     def cell(self, row: object) -> object:
         return attrgetter(self.value)(row) if isinstance(self.value, str) else self.value(row)
@@ -230,6 +231,21 @@ class Pager(Block):
     """Pagination links to the first page of a list and to the next page."""
 
     next: str | None
+
+
+@dataclass(frozen=True)
+class SidePanel(Block):
+    """A panel that shows the page of a table's row beside the table, with keys to move and to act.
+
+    A row's page is at `path`, followed by the row's key.
+    """
+
+    title: str
+    path: str
+    decisions: Mapping[str, Link]
+    """Actions by shortcut key. They get the row's key as `ids`, and the panel then moves to the next row."""
+    keys: Mapping[str, str]
+    """Shortcut keys of the page's own actions, by the last segment of their paths."""
 
 
 @dataclass(frozen=True)

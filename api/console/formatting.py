@@ -6,6 +6,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 import orjson
+from markupsafe import Markup, escape
 
 # Control, zero-width and bidirectional characters, with which scanned content could disguise itself.
 _INVISIBLE: Final = re.compile(
@@ -70,3 +71,8 @@ def with_query(path: str, /, **parameters: object) -> str:
     """
     text = urlencode({name: value for name, value in parameters.items() if value is not None}, doseq=True)
     return f"{path}?{text}" if text else path
+
+
+def mark_code(text: object, start: str = "") -> Markup:
+    """Escape text, and show what is between backticks as code if it begins with the pattern `start`."""
+    return Markup(re.sub(f"`((?:{start})[^`]+)`", r"<code>\1</code>", escape(text)))  # noqa: S704

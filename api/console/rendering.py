@@ -41,6 +41,7 @@ _templates.filters.update(
     as_text=formatting.as_text,
     clip=formatting.clip,
     humanize=formatting.humanize,
+    mark_code=formatting.mark_code,
     relative_time=formatting.relative_time,
     type_name=lambda value: type(value).__name__,
 )

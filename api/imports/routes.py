@@ -1,18 +1,26 @@
-"""Routes for importing scanner output files."""
+"""Routes for importing scanner output files and findings that people report."""
 
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import Path, Query, Request, Response
+from fastapi import BackgroundTasks, Path, Query, Request, Response
 
-from api.dependencies import ReadRuns, caller_with, get_resources, open_access, require_workspace
-from api.imports.schemas import ImportQuery, ImportStarted, ImportSummary
+from api.dependencies import (
+    AppResources,
+    ReadRuns,
+    WriteInventory,
+    caller_with,
+    get_resources,
+    open_access,
+    require_workspace,
+)
+from api.imports.schemas import ImportQuery, ImportStarted, ImportSummary, NewFinding
 from api.problems import problems
 from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
-from runlane.scanning.tools.scan_index import open_scan_index
+from runlane.scanning.tools.scan_index import open_finding_index, open_scan_index
 from runlane.workspaces.api_keys import Principal, Scope
 from workflows.starters import RunToStart
 
@@ -33,7 +41,7 @@ async def start_import(
     request: Request,
     response: Response,
 ) -> ImportStarted:
-    """Import a scanner's output file: nmap XML, or JSON from nuclei, httpx, naabu or subfinder.
+    """Import nmap XML, JSON from nuclei, httpx, naabu or subfinder, or findings as CSV.
 
     Send the file, up to 64 MiB, as the request body. Its records are added to the inventory. No scans are
     started, and existing findings and services stay open even if the file omits them. A malformed file
@@ -56,6 +64,39 @@ async def start_import(
         started = await imports.start_import(access.conn, scan)
     run = RunToStart(started.run_id, workspace_id, names.IMPORT_KIND)
     await get_resources(request).starter.start_soon(run)
+    response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
+    return ImportStarted.model_validate(started)
+
+
+@router.post("/findings", status_code=202, responses=problems(NotFound, Conflict))
+async def add_finding(
+    access: WriteInventory,
+    body: NewFinding,
+    response: Response,
+    background: BackgroundTasks,
+    resources: AppResources,
+) -> ImportStarted:
+    """Add a finding by hand, such as one from a penetration test. No scan or retest resolves it.
+
+    It is imported like a file. When the import at `Location` has completed, `GET /v1/findings?run=` with the
+    `run_id` returns the finding.
+    """
+    if body.create_target:
+        access.principal.require(Scope.TARGETS_WRITE)
+    with open_finding_index(body.cells) as file:
+        scan = imports.ScanImport(
+            access.workspace_id,
+            file,
+            f"Finding: {body.name}"[:100],
+            access.principal.name,
+            access.actor,
+            body.network,
+            create_targets=body.create_target,
+            is_strict=True,
+        )
+        started = await imports.start_import(access.conn, scan)
+    run = RunToStart(started.run_id, access.workspace_id, names.IMPORT_KIND)
+    background.add_task(resources.starter.start_soon, run)
     response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
     return ImportStarted.model_validate(started)
 

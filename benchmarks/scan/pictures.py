@@ -18,7 +18,11 @@ from benchmarks.scan.scanners import RUNLANE, run_runlane, start_runlane
 from tests.support.console import browser
 
 _IMAGES: Final = Path(__file__).parents[2] / "docs/images"
-_PICTURES: Final = {"console": "/", "console-findings": "/findings", "console-hosts": "/inventory?sort=value"}
+_PICTURES: Final = {
+    "console": "/",
+    "console-findings": "/findings?view=groups",
+    "console-hosts": "/inventory?sort=value",
+}
 _WIDTHS: Final = {"phone": 390, "desktop": browser.DESKTOP_WIDTH}
 
 

@@ -74,6 +74,7 @@ doctor --invariants
 down
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
+finding add 'Weak password reset' https://shop.example.test/reset --severity high
 finding groups --severity high,critical
 finding count --since 7d
 finding assign ana@example.com --all --host shop.example.test --due 2030-01-31

@@ -7,6 +7,7 @@ from typing import Final
 _FORMULA_START: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])|^(?=[\t\r\n])")
 """The possible start of a formula, also after a character that a spreadsheet may treat as a cell
 delimiter."""
+_ESCAPE: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))'(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])")
 
 
 def csv_cell(value: object) -> str:
@@ -19,3 +20,8 @@ def csv_cell(value: object) -> str:
     if isinstance(value, datetime):
         return value.isoformat(timespec="seconds")
     return _FORMULA_START.sub("'", " ".join(value) if isinstance(value, list) else str(value))
+
+
+def read_csv_cell(cell: str) -> str:
+    """Remove the apostrophes that `csv_cell` puts before formulas."""
+    return _ESCAPE.sub("", cell)

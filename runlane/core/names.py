@@ -90,6 +90,8 @@ TASKS_KIND: Final = "tasks"
 """The kind of a run that has no scan step."""
 IMPORT_KIND: Final = "import"
 """The kind of a run that imports a file. It never scans, fires triggers or counts as a target's scan."""
+MANUAL_TOOL: Final = "manual"
+"""The tool ID of findings that were entered by hand or imported from CSV. No scan can check them."""
 IMPORTS_PATH: Final = "/v1/imports"
 MAX_IMPORT_BYTES: Final = 64 * 1024 * 1024
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 from uuid import UUID
 
+from runlane.core.names import MANUAL_TOOL
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events
@@ -66,6 +67,7 @@ WHERE {_OF_ASSET} AND o.gone_at IS NULL
 
 # A port also closes when its address leaves the host, which says nothing about the service.
 # A finding that a user reopened after the closure keeps its status. Matching updates exposures.
+# A manual finding stays open, because no scan could reopen it when its service returns.
 _UNREACHABLE: Final = f"""
 SELECT DISTINCT ON (l.id) a.workspace_id, a.id AS asset_id, l.id, closed.at,
   CASE WHEN closed.at = a.gone_at THEN 'The name no longer resolves.'
@@ -88,6 +90,7 @@ FROM {_ASSETS}, LATERAL (
       = (a.workspace_id, a.id, l.address, v.port, v.protocol) AND l.address = ANY (a.addresses))) AS at
     OFFSET 0) closed
 WHERE l.status = 'open' AND l.last_seen < closed.at AND v.verdict IS NULL
+  AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}'
   AND v.status NOT IN ('resolved', 'closed')
   AND (v.{IS_OPEN} AND (v.triage ->> 'at')::timestamptz >= closed.at) IS NOT TRUE
 ORDER BY l.id, closed.at DESC

@@ -7,6 +7,7 @@ from dataclasses import fields, replace
 from typing import Final
 from uuid import UUID
 
+from runlane.core.names import MANUAL_TOOL
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection, Record
@@ -76,9 +77,12 @@ FROM (SELECT DISTINCT m FROM jsonb_array_elements({matches}) AS m ORDER BY m LIM
 _PROBES: Final = array_literal(PROBE_NAMES)
 
 # Of several tools that report a finding, a built-in check supplies the details and decides when it resolves.
-# It is part of every default scan, whereas a program may be missing from the next one.
-_NEW_RANK: Final = f"(excluded.tool_id = ANY ('{_PROBES}'), excluded.last_seen)"
-_OLD_RANK: Final = f"(v.tool_id = ANY ('{_PROBES}'), v.last_seen)"
+# It is part of every default scan, whereas a program may be missing from the next one. A person's report
+# ranks last, because it cannot be checked again.
+_NEW_RANK, _OLD_RANK = (
+    f"({row}.tool_id = ANY ('{_PROBES}'), {row}.tool_id <> '{MANUAL_TOOL}', {row}.last_seen)"
+    for row in ("excluded", "v")
+)
 _IS_PREFERRED: Final = f"{_NEW_RANK} >= {_OLD_RANK}"
 _HAS_PROFILE: Final = f"(excluded.profile_key NOTNULL OR excluded.tool_id = ANY ('{_PROBES}'))"
 

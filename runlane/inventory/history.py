@@ -16,6 +16,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
+from runlane.core.names import MANUAL_TOOL
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql
@@ -222,6 +223,7 @@ JOIN job_histories h ON h.id = $2 AND h.kind NOT IN ('import', 'tasks')
 CROSS JOIN {of_host_sql("$1", "a.id")} l CROSS JOIN {finding_sql("l")} v
 WHERE h.workspace_id = $1 AND l.status = 'open' AND v.{IS_OPEN}
   AND (v.check_id ^@ (v.tool_id || ':')) IS NOT TRUE  -- a tool's imported raw output, which no scan rechecks
+  AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}'
   AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
        ORDER BY o.observed_at DESC LIMIT 1)

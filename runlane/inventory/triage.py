@@ -303,6 +303,7 @@ SET accepted_until = NULL, triage = NULL, (status, resolved_at, unreachable_at, 
     CASE next WHEN 'unreachable' THEN 'The service has gone.' END
   FROM (
     SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
+                WHEN v.tool_id = '{names.MANUAL_TOOL}' THEN 'open'
                 WHEN bool_and(l.status = 'unreachable'
                               OR v.last_seen < GREATEST(a.gone_at, s.closed_at) IS TRUE)
                 THEN 'unreachable' ELSE 'open' END AS next

@@ -17,6 +17,8 @@ from runlane.knowledge.feeds.service import list_statuses
 from runlane.knowledge.model import EXPLOITATION
 
 NOT_MATCHED: Final = "not matched with advisories"
+NO_CVE_DATA: Final = "No CVE data is loaded, so versions were not checked against public advisories."
+_HOW_TO_LOAD: Final = "An operator can load it in the console, under Settings › Advisories."
 
 
 class ProductCoverage(TypedDict):
@@ -56,8 +58,13 @@ async def has_exploitation_data(conn: Connection, workspace_id: UUID) -> bool:
     return is_loaded or await query.exists(conn, slots, *own)
 
 
+async def has_cve_data(conn: Connection) -> bool:
+    """Return whether a public feed that names vulnerable versions has records."""
+    return any(feed.records and FEEDS[feed.name].link for feed in await list_statuses(conn))
+
+
 async def describe_data(conn: Connection) -> str:
-    """Return sentences that give the age of each public feed, or the command that loads it."""
+    """Return sentences that give the age of each public feed, or say how to load it."""
     ages = {}
     for feed in await list_statuses(conn):
         if feed.published_at:
@@ -66,10 +73,10 @@ async def describe_data(conn: Connection) -> str:
             failure = " (the last update failed)" if feed.status == "failed" else ""
             ages[feed.name] = f"{FEEDS[feed.name].title} {age}{failure}"
     if not ages:
-        return "Versions were not checked against public advisories. Load them with `runlane advisory sync`."
+        return f"{NO_CVE_DATA} {_HOW_TO_LOAD} The command is: runlane advisory sync"
     text = f"Age of the advisory data: {', '.join(ages.values())}."
     if missing := [feed.title for name, feed in FEEDS.items() if feed.url and name not in ages]:
-        text += f" Not loaded: {', '.join(missing)}. Run `runlane advisory sync`."
+        text += f" Not loaded: {', '.join(missing)}."
     return text
 
 

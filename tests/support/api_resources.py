@@ -65,6 +65,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
 
 BODIES: Mapping[str, dict[str, object]] = {
     **{path: body for _, path, body in CREATE_REQUESTS.values()},
+    "/v1/findings": {"name": "mine", "severity": "low", "location": "mine.test"},
     "/v1/findings/{finding_id}/triage": {"status": "accepted", "reason": "mine"},
     "/v1/integrations/{integration_id}": {"name": "mine"},
     "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},

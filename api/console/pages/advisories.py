@@ -1,6 +1,7 @@
-"""Console pages for security advisories, and for the files and URLs that they come from."""
+"""Console pages for public CVE data, and for a workspace's own advisories and their sources."""
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import PureWindowsPath
 from typing import Final
 from uuid import UUID
@@ -9,6 +10,7 @@ from api.advisories import routes as rest
 from api.advisories.schemas import SourceQuery, SourceRequest, SubjectQuery
 from api.console.components import (
     STATUS,
+    Block,
     Column,
     ExternalLink,
     Facts,
@@ -22,15 +24,17 @@ from api.console.components import (
     Table,
     View,
 )
-from api.console.formatting import humanize, with_query
-from api.console.forms import Done, Field, Form, blame, validate
+from api.console.formatting import humanize, relative_time, with_query
+from api.console.forms import Done, Field, Form, blame, invalid_fields, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.routing import Context, action, page
 from api.dependencies import open_access
 from api.inventory.routes import list_findings
 from api.inventory.schemas import FindingQuery
 from api.schemas import Name, RequestModel
-from runlane.knowledge.coverage import describe_data
+from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
+from runlane.knowledge.feeds import service as feeds
+from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
 from runlane.knowledge.queries import ClaimRow, FactRow
 from runlane.knowledge.service import NewSource
@@ -38,7 +42,9 @@ from runlane.workspaces.api_keys import Scope
 
 _EXPLOITATION: Final = {"active": "In the wild", "poc": "Proof of concept", "none": "None known"}
 _ADD: Final = ("/advisories/sources/new", "/advisories/sources/upload")
-_EMPTY: Final = "No advisories yet. Add some to learn which of your services run a vulnerable version."
+_EMPTY: Final = (
+    "This workspace has no advisories of its own. Add a vendor's bulletin that the public data lacks."
+)
 
 ADVISORY_COLUMNS: Final = (
     Column("Severity", lambda row: row.severity and Severity(row.severity), "xs"),
@@ -57,6 +63,10 @@ ADVISORY_COLUMNS: Final = (
 
 class ArticleQuery(RequestModel):
     subject: Name
+
+
+class FeedsForm(RequestModel):
+    feeds: list[Name]
 
 
 class UploadForm(RequestModel):
@@ -80,8 +90,63 @@ async def list_advisories(context: Context) -> View:
     found = await rest.list_subjects(context.access, context.query(SubjectQuery))
     table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
     filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
-    feeds = Notice(await describe_data(context.access.conn))
-    return View("Advisories", [feeds, filters, table, Pager(found.next)], actions=_ADD)
+    blocks = [*await _describe_feeds(context), filters, table, Pager(found.next)]
+    return View("Advisories", blocks, actions=["/advisories/sync", *_ADD])
+
+
+async def _describe_feeds(context: Context) -> list[Block]:
+    rows: Sequence[feeds.FeedStatus] = await feeds.list_statuses(context.access.conn)
+    if rows and context.can(Scope.PLATFORM_ADMIN):  # Errors can name the server's mirrors and folders.
+        async with context.platform() as platform:
+            rows = await feeds.advance(platform.conn)
+    if await has_cve_data(context.access.conn):
+        matches = Link("Show the matches", "/findings?kind=exposure")
+        notice = Notice(Lines("Services' versions are compared with this CVE data.", matches))
+    elif any(row.status in ("queued", "running") for row in rows):
+        notice = Notice("CVE data is being loaded. Versions are checked when it is complete.", "busy")
+    else:
+        how = "Select Load CVE data." if context.can(Scope.PLATFORM_ADMIN) else "Ask an operator to load it."
+        notice = Notice(f"{NO_CVE_DATA} {how}", "warn")
+    missing = [feed.title for name, feed in FEEDS.items() if feed.url and all(r.name != name for r in rows)]
+    columns = [
+        Column("Feed", lambda row: FEEDS[row.name].title, "m"),
+        Column("Status", lambda row: Lines(Status(row.status), _describe_load(row))),
+        Column("Records", "records", "xs"),
+        Column("Newest record", lambda row: row.published_at and relative_time(row.published_at), "s"),
+        Column("Updates", lambda row: "Automatic" if row.is_scheduled else "Off", "xs"),
+    ]
+    note = f"Not loaded: {', '.join(missing)}." if missing else ""
+    table = Table(rows, columns, title="Public CVE data", note=note, key="name", has_export=False, wrap=True)
+    return [notice, table]
+
+
+def _describe_load(feed: feeds.FeedStatus) -> str | None:
+    if not isinstance(feed, feeds.FeedRow):
+        return None
+    if feed.status == "running":
+        return f"{feed.position:,} entries read" if feed.position else "Waiting for the files"
+    if feed.status == "failed":
+        return feed.error
+    return f"{feed.skipped:,} skipped. {feed.warning}" if feed.skipped else None
+
+
+@action("/advisories/sync", Scope.PLATFORM_ADMIN, "Load CVE data")
+async def load_feeds(context: Context) -> Form:
+    choices = {name: feed.title for name, feed in FEEDS.items() if feed.url}
+
+    async def submit(body: FeedsForm) -> Done:
+        if unknown := set(body.feeds) - choices.keys():
+            raise invalid_fields({"feeds": f"Unknown feed {min(unknown)!r}. Select one of those shown."})
+        async with context.platform() as platform:
+            await feeds.request_update(platform.conn, body.feeds)
+        return Done("Loading has started.", "/advisories")
+
+    text = (
+        "Download these feeds for all workspaces and keep them current. This needs about 2 GB of disk space. "
+        "Without internet access, copy the files to the server and run `runlane advisory sync --from FOLDER`."
+    )
+    fields = [Field("feeds", choices=choices, default=list(choices))]
+    return Form(text, submit, model=FeedsForm, fields=fields)
 
 
 @page("/advisories/article", Scope.ADVISORIES_READ)

@@ -16,6 +16,7 @@ from api.console.components import (
     Row,
     Severity,
     SeverityCounts,
+    SidePanel,
     Status,
     Table,
     Text,
@@ -24,18 +25,21 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
-from api.console.formatting import plural, sentence, with_query
+from api.console.formatting import elapsed, humanize, plural, sentence, with_query
 from api.console.pages.rescans import retest_outcome
 from api.console.pages.tickets import ticket_actions, ticket_notices
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
 from api.inventory.schemas import Finding, FindingFilters, FindingGroup, FindingQuery
+from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.finding_groups import FindingCounts, count_findings
 from runlane.inventory.projects.service import list_projects
 from runlane.inventory.queries import UNASSIGNED
 from runlane.inventory.triage import OPEN_STATUSES
+from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
+from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Scope
 
 MAX_COUNTED: Final = 1_000
@@ -56,6 +60,13 @@ def _flags(finding: Finding) -> list[Status]:
     return [Status(name) for name, is_set in flags.items() if is_set]
 
 
+def _describe(finding: Finding) -> Lines:
+    """Return the title and location. Most findings are open, so only another status is shown."""
+    status = [] if finding.status == "open" else [Status(finding.status)]
+    link = Link(_title(finding), f"/findings/{finding.id}")
+    return Lines(link, [*status, *_flags(finding), finding.location])
+
+
 def _owner(finding: Finding) -> Lines | None:
     due = finding.due_on and f"Due on {finding.due_on}"
     return Lines(finding.assignee or "Unassigned", due) if finding.assignee or due else None
@@ -63,16 +74,28 @@ def _owner(finding: Finding) -> Lines | None:
 
 FINDING_COLUMNS: Final = (
     Column("Severity", lambda finding: Severity(finding.severity), "xs", sort="severity"),
-    Column(
-        "Finding", lambda finding: Lines(Link(_title(finding), f"/findings/{finding.id}"), finding.location)
-    ),
-    Column(
-        "Status",
-        lambda finding: Lines(Status(finding.status), ", ".join(flag.value for flag in _flags(finding))),
-        "s",
-    ),
+    Column("Finding", _describe),
     Column("Assignee", _owner, "m"),
-    Column("First seen", "first_seen", "xs", sort="created_at"),
+    Column("Age", lambda finding: elapsed(finding.first_seen, None), "xs", sort="-created_at"),
+)
+_EXPORTED: Final = (
+    "severity name location status assignee due_on is_exploited first_seen last_seen check_id discriminator "
+    "protocol verdict"
+)
+"""The columns of the list's CSV file, which include those by which an import recognizes a finding."""
+_PANEL: Final = SidePanel(
+    "Finding",
+    "/findings/",
+    {
+        key: Link(label, f"/findings/triage?status={status}")
+        for key, label, status in (
+            ("v", "Confirm", "confirmed"),
+            ("f", "False positive", "false_positive"),
+            ("e", "Accept risk", "accepted"),
+            ("d", "Resolve", "resolved"),
+        )
+    },
+    {"triage": "t", "assign": "a", "comment": "c", "retest": "r", "ticket": "i"},
 )
 
 
@@ -85,21 +108,29 @@ async def list_findings(context: Context) -> View:
     access, query = context.access, context.query(QueueQuery)
     limit = None if query.view == "groups" else MAX_COUNTED
     counts = await count_findings(access.conn, access.workspace_id, query.resolve(access.principal), limit)
-    prefers_list = counts.is_partial or query.sort or query.group or query.check or query.cve
-    if query.view == "list" or (query.view is None and prefers_list):
+    if query.view != "groups":
         found = await rest.list_findings(access, query)
         bulk = ["/findings/triage", "/findings/assign", "/findings/comment"]
-        table = Table(found.items, FINDING_COLUMNS, empty=_EMPTY, bulk=bulk, bulk_all=[_triage_all(given)])
+        exported = [Column(humanize(name), name) for name in _EXPORTED.split()]
+        columns = exported if context.is_export else FINDING_COLUMNS
+        table = Table(found.items, columns, empty=_EMPTY, bulk=bulk, bulk_all=[_triage_all(given)])
         cursor, switch = found.next, Link("Group and count", with_query("/findings", **given, view="groups"))
     else:
         groups = await rest.list_finding_groups(access, query)
         table = _group_table(groups.items, given)
-        cursor, switch = groups.next, Link("List each finding", with_query("/findings", **given, view="list"))
+        cursor, switch = groups.next, Link("List each finding", with_query("/findings", **given))
+    no_data = None if await has_cve_data(access.conn) else Notice(Link(NO_CVE_DATA, "/advisories"), "warn")
     return View(
         "Findings",
-        [await _filters(context, counts), table, Pager(cursor)],
+        [
+            no_data,
+            await _filters(context, counts),
+            table,
+            Pager(cursor),
+            None if query.view == "groups" else _PANEL,
+        ],
         badges=[*_totals(counts, given), switch],
-        actions=[with_query("/report", **given | {"status": query.status})],
+        actions=["/findings/new", "/runs/import", with_query("/report", **given | {"status": query.status})],
         tabs=run_tabs(query.run),
     )
 
@@ -189,7 +220,7 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
         Column("Severity", lambda group: Severity(group.severity), "xs"),
         Column("Check or upgrade", describe),
         Column("Findings", "findings", "xs"),
-        Column("Notes", notes, "m"),
+        *([Column("Notes", notes, "m")] if any(map(notes, groups)) else []),
     ]
     return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
 
@@ -206,6 +237,7 @@ def _other_hosts(finding: Finding) -> list[Link | str]:
 async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
+    is_manual = finding.tool_id == MANUAL_TOOL
     facts = {
         "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
         "Also on": _other_hosts(finding),
@@ -248,6 +280,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     blocks = [
         Notice(Mono(finding.matched_at or finding.location)),
         Notice(f"No fix is verified. {finding.status_reason}", "warn") if finding.status_reason else None,
+        Notice(MANUAL_FINDING_NOTE) if is_manual and finding.status in OPEN_STATUSES else None,
         *ticket_notices(finding.tickets),
         *await retest_outcome(context, finding_id),
         Text("Evidence", finding.evidence),
@@ -269,7 +302,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         blocks,
         badges=[Severity(finding.severity), Status(finding.status), *_flags(finding), sentence(plan)],
         actions=[
-            f"/findings/{finding_id}/retest",
+            None if is_manual else f"/findings/{finding_id}/retest",
             *await ticket_actions(context, finding_id),
             *(f"/findings/{name}?ids={finding_id}" for name in ("comment", "assign", "triage")),
         ],

@@ -44,6 +44,7 @@ from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import Condition
 from runlane.registry.runs import queries
+from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.workspaces.api_keys import Scope
 
@@ -141,6 +142,10 @@ async def show_run(context: Context, run_id: UUID) -> View:
         actions = [f"{path}/priority", f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
     else:
         blocks.append(_explain_gaps(run, outcome))
+        if run.kind == names.IMPORT_KIND:
+            reasons = (await get_import(access.conn, access.workspace_id, run_id)).reasons
+            columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
+            blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if _is_scan(run) else []
         actions.append(f"{path}/rerun")
         if any(step.status is StepStatus.FAILED for step in run.steps):

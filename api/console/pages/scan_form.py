@@ -16,6 +16,8 @@ from api.runs.routes import start_run
 from api.runs.schemas import NewRun, RunOptions, StartQuery
 from api.schemas import Name, NetworkRef, Printable, RunInput, ScopeParams
 from api.workers.routes import list_workers
+from runlane.core.addresses import parse_address
+from runlane.core.hosts import format_endpoint
 from runlane.core.names import is_uuid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
@@ -35,12 +37,17 @@ SHARED_OPTIONS: Final = frozenset({"ports", "resolver", "default_logins", "intru
 """The form's fields that are options of every step."""
 
 
+def _add_dns_port(text: str) -> str:
+    address = parse_address(text.removeprefix("[").removesuffix("]"))
+    return text if address is None else format_endpoint(str(address), 53)
+
+
 class ScanOptions(ScopeParams):
     """The extra fields that the console's scan form offers in addition to those of the REST API."""
 
     network: NetworkRef = None
     ports: Annotated[Printable, pydantic.Field(max_length=2000)] | None = None
-    resolver: Name | None = None
+    resolver: Annotated[Name, pydantic.AfterValidator(_add_dns_port)] | None = None
     default_logins: bool = False
     intrusive: bool = False
     screenshots: bool = False

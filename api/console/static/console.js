@@ -1,4 +1,4 @@
-// Live updates, dialogs and selection. Every page also works without this script.
+// Live updates, dialogs, selection and the side panel. Every page also works without this script.
 const POLL_MS = 5000; // Some changes, such as worker heartbeats, publish no event.
 const SETTLE_MS = 1500; // Summaries and notifications are written shortly after their event.
 const MIN_REFRESH_GAP_MS = 400;
@@ -10,17 +10,18 @@ const find = (selector, parent = document) => parent.querySelector(selector);
 const findAll = (selector) => [...document.querySelectorAll(selector)];
 const dialog = find("#dialog");
 const indicator = find("#live");
+const side = find("#side");
 
 // XMLHttpRequest parses HTML itself, so the page needs no Trusted Types policy. Status 0 is a network error.
-function load(url, { isLive = false } = {}) {
+function load(url, { isLive = false, body = null } = {}) {
   return new Promise((resolve) => {
     const request = new XMLHttpRequest();
-    request.open("GET", url);
+    request.open(body ? "POST" : "GET", url);
     request.responseType = "document";
     request.timeout = 30000;
     if (isLive) request.setRequestHeader("X-Live-Update", "1");
     request.onloadend = () => resolve(request);
-    request.send();
+    request.send(body);
   });
 }
 
@@ -44,7 +45,7 @@ function morph(node, next) {
 // While a table is in use, its rows change in place and new ones wait behind a button.
 function morphRows(body, next) {
   const button = find(".held", body.closest(".card"));
-  const isHeld = body.matches(":hover, :focus-within, :has(:checked)") && !button.disabled;
+  const isHeld = body.matches(":hover, :focus-within, :has(:checked, [aria-current])") && !button.disabled;
   const remaining = new Map([...body.rows].map((row) => [row.dataset.key, row]));
   const rows = [...next.rows].map((nextRow) => {
     const row = remaining.get(nextRow.dataset.key);
@@ -72,8 +73,8 @@ async function refresh() {
   live.isDirty = true;
   if (live.isLoading || live.isPaused || document.hidden) return;
   Object.assign(live, { isLoading: true, isDirty: false });
-  const startedAt = performance.now();
-  const { status, response } = await load(location.href, { isLive: true });
+  const [startedAt, url] = [performance.now(), location.href];
+  const { status, response } = await load(url, { isLive: true });
   // Back off in proportion to the server's response time.
   setTimeout(() => {
     live.isLoading = false;
@@ -81,13 +82,14 @@ async function refresh() {
   }, Math.max(MIN_REFRESH_GAP_MS, 2 * (performance.now() - startedAt)));
   if ([401, 403, 404].includes(status)) return leave();
   if (status !== 200) return showStatus("Reconnecting");
-  if (dialog.open || live.isPaused) return;
+  if (dialog.open || live.isPaused || url !== location.href) return;
   const row = find("tbody tr:hover");
   const top = row?.getBoundingClientRect().top;
   document.body.style.minHeight = row ? `${scrollY + innerHeight}px` : ""; // A shorter page would scroll.
   for (const id of ["#content", "#unread"]) if (find(id) && find(id, response)) morph(find(id), find(id, response));
   if (row?.isConnected) scrollBy(0, row.getBoundingClientRect().top - top);
   updateSelection();
+  if (panel.key) refreshPanel();
 }
 
 // An open form stays, so that its input survives signing in again.
@@ -162,21 +164,171 @@ function updateSelection() {
   findAll("#bulk button").forEach((button) => (button.disabled = !count));
 }
 
-async function openDialog(href) {
+async function openDialog(href, back = location.pathname + location.search) {
   const url = new URL(href);
-  if (indicator) url.searchParams.set("_back", location.pathname.slice(root.length) + location.search);
+  if (indicator) url.searchParams.set("_back", back.slice(root.length));
   const { response } = await load(url);
   if (!response || !find("#form-title", response)) return location.assign(url);
-  dialog.replaceChildren(find("#action", response));
-  dialog.showModal();
-  find(".field :is(input, select, textarea)", dialog)?.focus();
+  showForm(response);
 }
+
+function showForm(page) {
+  dialog.replaceChildren(find("#action", page));
+  if (!dialog.open) dialog.showModal();
+  (find("[aria-invalid]", dialog) ?? find(".field :is(input, select, textarea)", dialog))?.focus();
+}
+
+// The side panel shows a row's own page. While it is open, rows that leave the filter stay in their place.
+const panel = { key: null, form: null, earlierPages: [], version: 0 };
+const listRows = (page = document) => [...page.querySelectorAll("#content > .block > .card tbody tr")];
+const currentRow = () => listRows().find((row) => row.dataset.key === panel.key);
+const announce = (text) => (find("[role=status]", side).textContent = text);
+
+function markCurrentRow() {
+  for (const row of listRows()) row.ariaCurrent = row.dataset.key === panel.key ? "true" : null;
+}
+
+// Commands wait for each other, so that a decision never applies to a row that is not yet shown.
+async function runInPanel(command) {
+  if (side.ariaBusy === "true") return;
+  side.ariaBusy = "true";
+  panel.version += 1;
+  try {
+    await command();
+  } finally {
+    side.ariaBusy = "false";
+  }
+}
+
+function fillPanel(page) {
+  const [content, title] = [find("#content", page), find("h1", page)];
+  const heading = Object.assign(document.createElement("h2"), { tabIndex: -1 });
+  const link = { href: side.dataset.path + panel.key, textContent: title.textContent };
+  heading.append(Object.assign(document.createElement("a"), link));
+  title.replaceWith(heading);
+  const keys = JSON.parse(side.dataset.keys);
+  for (const button of content.querySelectorAll(".heading [data-dialog]")) {
+    const key = keys[button.getAttribute("href").split("?")[0].split("/").pop()];
+    if (!key) continue;
+    button.ariaKeyShortcuts = key;
+    button.append(Object.assign(document.createElement("kbd"), { textContent: key, ariaHidden: "true" }));
+  }
+  content.id = "side-page";
+  morph(find("#side-page"), content);
+}
+
+async function refreshPanel() {
+  markCurrentRow();
+  if (side.ariaBusy === "true") return;
+  const version = panel.version;
+  const { status, response } = await load(side.dataset.path + panel.key, { isLive: true });
+  if (status === 200 && version === panel.version) fillPanel(response);
+}
+
+async function showRow(row, message = "") {
+  const { status, response } = await load(side.dataset.path + row.dataset.key);
+  if (!status && panel.key) return announce("The server did not respond. Try again.");
+  if (status !== 200 && status !== 404) return location.assign(side.dataset.path + row.dataset.key);
+  panel.key = row.dataset.key;
+  fillPanel(response);
+  side.hidden = false;
+  side.scrollTop = 0;
+  markCurrentRow();
+  announce(message);
+  currentRow()?.scrollIntoView({ block: "nearest" });
+  find("#side-page h2").focus({ preventScroll: true });
+}
+
+// Return the rows of another page of the list, which replaces the present one. Return none if it fails.
+async function turnPage(url) {
+  const { status, response } = await load(url);
+  if (status !== 200 || !listRows(response).length) return [];
+  history.replaceState(null, "", url);
+  listRows().forEach((row) => row.remove());
+  morph(find("#content"), find("#content", response));
+  updateSelection();
+  return listRows();
+}
+
+async function showNext(message = "") {
+  let row = currentRow() ? currentRow().nextElementSibling : listRows()[0];
+  if (!row) {
+    // Rows that left the filter have made room for others, which the next page would skip.
+    const [url, known] = [location.href, new Set([panel.key, ...listRows().map((each) => each.dataset.key)])];
+    const { status, response } = await load(url);
+    if (status !== 200) return announce(`${message} The list could not be loaded. Try again.`);
+    const moved = listRows(response).filter((each) => !known.has(each.dataset.key));
+    const next = find("[rel=next]", response)?.getAttribute("href");
+    listRows().at(-1)?.after(...moved);
+    [row] = moved.length || !next ? moved : await turnPage(next);
+    if (location.href !== url) panel.earlierPages.push(url);
+    if (!row && next) return announce(`${message} The next page could not be loaded. Try again.`);
+  }
+  return row ? showRow(row, message) : announce(`${message} This is the end of the list.`);
+}
+
+async function showPrevious() {
+  let row = currentRow()?.previousElementSibling;
+  while (!row && panel.earlierPages.length) row = (await turnPage(panel.earlierPages.pop())).at(-1);
+  return row ? showRow(row) : announce("This is the top of the page.");
+}
+
+function closePanel() {
+  const row = currentRow();
+  panel.key = null;
+  side.hidden = true;
+  markCurrentRow();
+  (row ? find("a", row) : find("#main")).focus();
+}
+
+function selectRow() {
+  const box = currentRow()?.querySelector("[form=bulk]");
+  box?.click();
+  if (box) announce(`${box.checked ? "Selected" : "Deselected"}. ${find("#select-all + span").textContent}.`);
+}
+
+async function openPanelDialog(button) {
+  const url = new URL(button.dataset.decision ?? button.href, location.href);
+  if (button.matches("[data-decision]")) url.searchParams.set("ids", panel.key);
+  await openDialog(url, side.dataset.path + panel.key);
+  if (button.matches("[data-decision]")) find(".field [required]", dialog)?.focus();
+  panel.form = find("#action", dialog);
+}
+
+async function submitInPanel(form) {
+  const values = new FormData(form);
+  const { status, response } = await load(form.action, { body: new URLSearchParams(values) });
+  if (response && find("#form-title", response)) {
+    showForm(response);
+    panel.form = find("#action", dialog);
+  } else if (status === 200) {
+    const message = find("#flash", response)?.textContent ?? "";
+    dialog.close();
+    fillPanel(response);
+    announce(message);
+    if (values.get("status")) await showNext(message);
+  } else if (status) form.submit(); // It was refused. Show why, or ask to sign in again.
+  else Object.assign(find("p", form), { role: "alert", className: "error", textContent: "No response. Try again." });
+}
+
+const PANEL_COMMANDS = { next: showNext, previous: showPrevious, select: selectRow, close: closePanel };
 
 document.addEventListener("click", async (event) => {
   findAll(".filters details[open]").forEach((menu) => (menu.open = menu.contains(event.target)));
   const target = event.target.closest("a, button");
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
-  if (target.matches("[data-dialog]")) {
+  const row = side && listRows().find((each) => each.contains(target));
+  if (row && target.pathname === side.dataset.path + row.dataset.key) {
+    event.preventDefault();
+    runInPanel(() => showRow(row));
+  } else if (target.matches("[data-side]")) {
+    runInPanel(PANEL_COMMANDS[target.dataset.side]);
+  } else if (target.matches("#side [data-dialog]")) {
+    event.preventDefault();
+    runInPanel(() => openPanelDialog(target));
+  } else if (target.matches(".fold")) {
+    target.ariaExpanded = target.ariaExpanded !== "true";
+  } else if (target.matches("[data-dialog]")) {
     event.preventDefault();
     openDialog(target.href);
   } else if (target.matches("dialog [data-close]")) {
@@ -198,7 +350,10 @@ document.addEventListener("click", async (event) => {
 
 document.addEventListener("submit", (event) => {
   const { target: form, submitter } = event;
-  if (form.matches("#bulk")) {
+  if (form === panel.form) {
+    event.preventDefault();
+    runInPanel(() => submitInPanel(form));
+  } else if (form.matches("#bulk")) {
     event.preventDefault();
     openDialog(`${submitter.formAction}?${new URLSearchParams(new FormData(form))}`);
   } else if (form.matches(".filters")) {
@@ -227,10 +382,18 @@ document.addEventListener("mouseover", ({ target }) => {
 });
 
 document.addEventListener("keydown", (event) => {
+  if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && dialog.open) find("#action", dialog).requestSubmit();
   const isTyping = event.target.matches("input:not([type=checkbox]), textarea, select");
   if (isTyping || dialog.open || event.ctrlKey || event.metaKey || event.altKey) return;
   const search = find("#search");
-  if (event.key === "Escape") find(".filters details[open]")?.removeAttribute("open");
+  const menu = find(".filters details[open]");
+  if (event.key === "Escape" && menu) return menu.removeAttribute("open");
+  if (side?.ariaBusy === "true" && event.key.length === 1) return; // Meant for a form that is still loading.
+  const shortcut = findAll("#side [aria-keyshortcuts]").find((each) => each.ariaKeyShortcuts === event.key);
+  if (shortcut && (panel.key || event.key === "j")) {
+    event.preventDefault();
+    shortcut.click();
+  }
   if (event.key === "p") indicator?.click();
   if (event.key === "/" && search) {
     event.preventDefault();

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from runlane.cli.client import Json, Query, get_field, open_client
+from runlane.cli.commands.imports import add_finding
 from runlane.cli.commands.inventory import (
     FINDING_COLUMNS,
     Product,
@@ -154,6 +155,9 @@ def show_progress(filters: Query, days: _Days = 30, as_json: JsonFlag = False) -
         if name != "ages"
     ]
     print_resource(progress, pairs, as_json=as_json)
+
+
+app.command("add")(add_finding)
 
 
 @app.command("show")

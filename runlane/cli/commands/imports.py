@@ -1,4 +1,4 @@
-"""The `runlane run import` command."""
+"""The `runlane run import` and `runlane finding add` commands."""
 
 import os
 import sys
@@ -23,7 +23,7 @@ _MAX_POLL_S: Final = 1.0
 def import_files(
     paths: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Files, or - for standard input.")],
     scan_format: Annotated[
-        Literal["nmap", "nuclei", "httpx", "naabu", "subfinder"] | None,
+        Literal["nmap", "nuclei", "httpx", "naabu", "subfinder", "csv"] | None,
         typer.Option("--format", help="The program that wrote the files. Detected by default."),
     ] = None,
     network: Annotated[
@@ -38,11 +38,11 @@ def import_files(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Import results of nmap, nuclei, httpx, naabu or subfinder.
+    """Import results of nmap, nuclei, httpx, naabu or subfinder, or findings as CSV.
 
-    Files must be XML for nmap and JSON for the other tools. Each file appears as a run, although nothing is
-    scanned. Existing findings and services stay open even if a file does not mention them. A malformed file
-    is skipped, and the other files are still imported.
+    Files must be XML for nmap and JSON for the other tools. CSV needs the columns Title, Severity and
+    Location. Each file appears as a run, although nothing is scanned. Existing findings and services stay
+    open even if a file does not mention them. A malformed file is skipped, and the others are still imported.
     """
     options = {"format": scan_format, "network": network, "create_targets": str(not existing_only).lower()}
     results: list[Json] = []
@@ -71,6 +71,36 @@ def import_files(
     raise typer.Exit(exit_code)
 
 
+def add_finding(
+    name: Annotated[str, typer.Argument(metavar="TITLE", help="What is wrong.")],
+    location: Annotated[str, typer.Argument(help="A URL, a host or host:port.")],
+    severity: Annotated[str, typer.Option(help="One of info, low, medium, high and critical.")],
+    description: Annotated[str | None, typer.Option(help="The weakness and its impact.")] = None,
+    evidence: Annotated[str | None, typer.Option(help="What shows it. Credentials are masked.")] = None,
+    remediation: Annotated[str | None, typer.Option(help="How to fix it.")] = None,
+    cve: Annotated[list[str] | None, typer.Option(help="A CVE ID. Repeatable.")] = None,
+    network: Annotated[str | None, typer.Option(help="The host's internal network, by name or ID.")] = None,
+    create_target: Annotated[
+        bool, typer.Option("--create-target", help="Create a target if none contains the host.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Add a finding by hand. It stays open until someone closes it, because no scan can check it."""
+    texts = {"description": description, "evidence": evidence, "remediation": remediation}
+    body = {"name": name, "location": location, "severity": severity, "cve": cve or [], **texts}
+    with open_client() as client:
+        request = {**body, "network": network, "create_target": create_target}
+        started = client.request("POST", "/v1/findings", json=request)
+        summary = _wait_for_import(client, started["run_id"], "the finding")
+        found = list(client.items("/v1/findings", {"run": str(started["run_id"]), "status": "any"}))
+    if not found:
+        raise CommandError("The finding's host was deleted meanwhile. Try again.", ExitCode.RUN_FAILED)
+    if as_json:
+        print_json(found[0])
+    else:
+        print(f"{'Added' if summary['new'] else 'Updated'} finding {found[0]['id']}.")
+
+
 def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
@@ -86,21 +116,25 @@ def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
     started = client.request(
         "POST", names.IMPORTS_PATH, params=query, content=content, timeout=_UPLOAD_TIMEOUT_S
     )
+    return {"file": str(path), **started, **_wait_for_import(client, started["run_id"], str(path))}
+
+
+def _wait_for_import(client: ApiClient, run_id: object, subject: str) -> Json:
     delay_s = 0.05
-    while (summary := client.get(f"{names.IMPORTS_PATH}/{started['run_id']}"))["status"] == "running":
+    while (summary := client.get(f"{names.IMPORTS_PATH}/{run_id}"))["status"] == "running":
         if delay_s < _MAX_POLL_S <= 1.5 * delay_s:
             note(
-                f"Waiting for run {started['run_id']} to import {path}. "
+                f"Waiting for run {run_id} to import {subject}. "
                 "If you press Ctrl-C, the import continues in the background."
             )
         time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))
     if summary["unmerged_jobs"]:
         message = (
             f"The import is incomplete: {summary['unmerged_jobs']} of its jobs failed or were cancelled. "
-            "Import the file again."
+            "Try again."
         )
-        raise CommandError(message, ExitCode.RUN_FAILED, hint=f"runlane job list --run {started['run_id']}")
-    return {"file": str(path), **started, **summary}
+        raise CommandError(message, ExitCode.RUN_FAILED, hint=f"runlane job list --run {run_id}")
+    return summary
 
 
 def _print_summary(result: Json) -> None:

@@ -101,6 +101,13 @@ async def request_sync(conn: Connection, sources: Mapping[str, str], *, replace:
     await advance(conn)
 
 
+async def request_update(conn: Connection, names: Collection[str]) -> None:
+    """Queue feeds from the mirrors or folders that they last came from, or else from their publishers."""
+    sources = {name: feed.url for name, feed in FEEDS.items()}
+    sources |= {feed.name: feed.source for feed in await advance(conn)}
+    await request_sync(conn, {name: sources[name] for name in names if sources[name]})
+
+
 async def stop_updates(conn: Connection, names: Collection[str]) -> None:
     await query.execute(
         conn, update(feeds).where(query.any_of(feeds.c.name, names)).values(is_scheduled=False)

@@ -17,6 +17,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict
+from runlane.core.names import MANUAL_TOOL
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -87,7 +88,7 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
             type or the choice between image and command would change; `connector.too_many`.
     """
     manifest, workspace_id, slug = request.manifest, request.workspace_id, request.manifest.slug
-    if slug in TOOLS or slug in WORKFLOW_TOOLS:
+    if slug in TOOLS or slug in WORKFLOW_TOOLS or slug == MANUAL_TOOL:
         raise Conflict(f"A built-in tool is named '{slug}'. Choose another slug.", code="connector.taken")
     await QUOTA.lock(conn, workspace_id)
     existing = await _lock_connector(conn, workspace_id, slug)

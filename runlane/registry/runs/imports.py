@@ -25,7 +25,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.addresses import is_allowed, parse_address
-from runlane.core.errors import TooLarge
+from runlane.core.errors import Invalid, TooLarge
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.commands import enqueue_start
@@ -47,6 +47,7 @@ from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
+from runlane.scanning.tools.scan_files import ScanFormat
 from runlane.scanning.tools.scan_index import IndexEntry, ScanIndex
 
 MAX_HOSTS: Final = 10_000
@@ -72,11 +73,20 @@ class ScanImport:
     observed_at: datetime | None = None
     """The time of records without a timestamp. Defaults to now."""
     create_targets: bool = True
+    is_strict: bool = False
+    """Whether a host without a target is an error, instead of a rejected record."""
 
     @property
     def tool_id(self) -> str:
-        """The tool that wrote the file. An empty file is attributed to the tool that finds nothing."""
-        return self.file.format or next(name for name in TOOLS if TOOLS[name].category is Category.BENCH)
+        """The tool that wrote the file, or else the tool that finds nothing."""
+        if self.file.format and self.file.format in TOOLS:
+            return self.file.format
+        return next(name for name in TOOLS if TOOLS[name].category is Category.BENCH)
+
+    @property
+    def reporter_id(self) -> str:
+        """The tool ID of the jobs, and so of their findings."""
+        return names.MANUAL_TOOL if self.file.format is ScanFormat.CSV else self.tool_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +159,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
 
     Raises:
         NotFound: `network.not_found`.
+        Invalid: `import.no_target`, see `ScanImport.is_strict`.
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
         TooLarge: The file has more than `MAX_HOSTS` hosts, or more than `MAX_BATCH_BYTES` for one host.
     """
@@ -157,6 +168,11 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
     _check_size(len({e.host for e in request.file.entries if e.category is not Category.SUBDOMAINS}))
     space = await get_address_space(conn, request.workspace_id, request.network)
     entries, target_ids, created = await _assign_targets(conn, request, space)
+    if request.is_strict and (host := next((e.host for e in entries if e.host not in target_ids), None)):
+        remedy = (
+            "Check the network." if request.create_targets else "Add a target for it, or check the network."
+        )
+        raise Invalid(f"No target contains {host!r}. {remedy}", code="import.no_target")
     planned = await run_in_thread(request.workspace_id, lambda: _plan_jobs(request, entries, target_ids))
     batches = list(_group_batches(planned))
     run_id = await _insert_run(conn, request, planned)
@@ -345,7 +361,7 @@ async def _stage_batch(
         *(
             request.workspace_id,
             run_id,
-            request.tool_id,
+            request.reporter_id,
             TOOLS[request.tool_id].toolset,
             dispatch_id,
             worker_id,

@@ -15,7 +15,7 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
-from runlane.core.names import IMPORT_KIND
+from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
@@ -35,6 +35,11 @@ from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
+
+MANUAL_FINDING_NOTE: Final = (
+    "A person reported this finding, so no scan or retest can check it. "
+    "Verify the fix, and resolve it by hand."
+)
 
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200
@@ -151,9 +156,11 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
 
     Raises:
         NotFound: `finding.not_found`.
-        Conflict: `finding.not_retestable`, the options of the connector that reported it are no longer known.
+        Conflict: `finding.not_retestable`, a person reported it, or its connector's options are not known.
     """
     finding = await get_finding(conn, workspace_id, finding_id)
+    if finding.tool_id == MANUAL_TOOL:
+        raise Conflict(MANUAL_FINDING_NOTE, code="finding.not_retestable")
     async with whole_workspace(conn):
         return await _plan_retest(conn, workspace_id, finding)
 

@@ -1,4 +1,4 @@
-"""Parsing of output files of nmap, nuclei, httpx, naabu and subfinder into records.
+"""Parsing of output files of nmap, nuclei, httpx, naabu and subfinder, and of CSV files, into records.
 
 A syntax error makes the whole file invalid. A well-formed record that cannot be used is rejected on its own.
 """
@@ -17,7 +17,7 @@ from xml.etree.ElementTree import Element
 
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.hosts import MalformedHost, is_under, normalize_name
-from runlane.scanning.tools import RECORD_PARSERS
+from runlane.scanning.tools import RECORD_PARSERS, manual_findings
 from runlane.scanning.tools.adapters import httpx, naabu, nmap_xml, nuclei
 from runlane.scanning.tools.adapters.adapter import RawRecord
 from runlane.scanning.tools.adapters.nmap_findings import ScriptTarget, read_findings, read_other_output
@@ -40,13 +40,14 @@ _RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encode
 
 
 class ScanFormat(StrEnum):
-    """The scan tool that wrote an imported file. The values are the tools' IDs."""
+    """The scan tool that wrote an imported file. The values are the tools' IDs, except `csv`."""
 
     NMAP = "nmap"
     NUCLEI = "nuclei"
     HTTPX = "httpx"
     NAABU = "naabu"
     SUBFINDER = "subfinder"
+    CSV = "csv"
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,9 +110,15 @@ class ScanFile:
         RECORD_PARSERS[entry.category](entry.record)
         self.entries.append(entry)
 
+    def add_manual_finding(self, values: Mapping[str, str]) -> None:
+        """Add a finding that a person reported. Raises the errors of `manual_findings.read_finding`."""
+        record, time = manual_findings.read_finding(values), manual_findings.read_date(values.get("date"))
+        host = parse_finding_record(record).host
+        self.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
+
 
 def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> ScanFile:
-    """Parse nmap XML, or a sequence of JSON objects and arrays of objects with optional comment lines.
+    """Parse nmap XML, CSV, or a sequence of JSON objects and arrays of objects with optional comment lines.
 
     Raises:
         Invalid: `import.malformed` with the line number, or `import.format` if detection fails.
@@ -119,6 +126,9 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
     """
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's redirection
     text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    if scan_format is ScanFormat.CSV or (scan_format is None and manual_findings.is_csv(text)):
+        is_legacy = not is_utf16 and text.encode() != content.removeprefix(codecs.BOM_UTF8)  # Excel's default
+        return _read_csv(content.decode("cp1252", errors="replace") if is_legacy else text)
     start = _skip_blank(text, 0)
     if start == len(text):
         return ScanFile(scan_format)
@@ -143,6 +153,18 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
     return file
 
 
+def _read_csv(text: str) -> ScanFile:
+    file = ScanFile(ScanFormat.CSV)
+    for line, values in manual_findings.read_rows(text):
+        with file.reading(line):
+            if values is None:
+                raise MalformedRecord(
+                    "The row has more cells than the first. Quote text that has a delimiter."
+                )
+            file.add_manual_finding(values)
+    return file
+
+
 def _malformed(line: int, problem: str) -> Invalid:
     return Invalid(f"Nothing was imported. Fix line {line}: {problem}", code="import.malformed")
 
@@ -160,7 +182,7 @@ def _objects(text: str) -> Iterator[tuple[int, dict[str, object]]]:
         line, counted = line + text.count("\n", counted, position), position
         character = text[position]
         if character not in expected:
-            hint = "" if is_in_array else " Use the program's JSON output, or XML for nmap."
+            hint = "" if is_in_array else " Use JSON output, XML for nmap, or CSV with a Title column."
             raise _malformed(
                 line,
                 "The file is not valid JSON. "

@@ -4,8 +4,8 @@ The child writes the records to a temporary file and returns only their index, t
 """
 
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -15,11 +15,11 @@ from typing import IO, Final, NamedTuple
 
 import orjson
 
-from runlane.core.errors import TooLarge
+from runlane.core.errors import Invalid, TooLarge
 from runlane.core.offload import LimitExceeded, run_in_child
-from runlane.scanning.tools.records import Category, parse_sent_url
+from runlane.scanning.tools.records import Category, MalformedRecord, parse_sent_url
 from runlane.scanning.tools.redaction import redact_record
-from runlane.scanning.tools.scan_files import MAX_RECORDS, ScanFormat, read_scan_file
+from runlane.scanning.tools.scan_files import MAX_RECORDS, ScanFile, ScanFormat, read_scan_file
 
 PARSE_CPU_LIMIT_S: Final = 60.0
 MAX_RECORDS_BYTES: Final = 128 * 1024**2
@@ -84,8 +84,23 @@ async def open_scan_index(source: Path, scan_format: ScanFormat | None) -> Async
         yield index
 
 
+@contextmanager
+def open_finding_index(values: Mapping[str, str]) -> Iterator[ScanIndex]:
+    """Index one finding that a person entered, like a CSV file with one row. Raises `finding.invalid`."""
+    file = ScanFile(ScanFormat.CSV)
+    try:
+        file.add_manual_finding(values)
+    except MalformedRecord as error:
+        raise Invalid(error.reason, code="finding.invalid") from error
+    with NamedTemporaryFile(prefix="runlane-records-") as records:
+        yield _write_index(file, Path(records.name))
+
+
 def _build_index(source: Path, scan_format: ScanFormat | None, records_path: Path) -> ScanIndex:
-    file = read_scan_file(source.read_bytes(), scan_format)
+    return _write_index(read_scan_file(source.read_bytes(), scan_format), records_path)
+
+
+def _write_index(file: ScanFile, records_path: Path) -> ScanIndex:
     if sum(entry.record is None for entry in file.entries) > MAX_RECORDS:
         raise TooLarge(f"The file has more than {MAX_RECORDS} hosts. Split it into smaller files.")
     entries, offset = [], 0

@@ -42,6 +42,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/targets", {"value": "sample.test"}),
     ("POST /v1/targets/import", {"format": "csv", "text": "value\nmore.test\n"}),
     ("POST /v1/imports", {"ip": "127.0.0.9", "port": 80}),
+    ("POST /v1/findings", {"name": "Weak", "severity": "low", "location": "more.test"}),
     ("POST /v1/targets/tags", {"scope": {"targets": ["{target_id}"]}, "add": ["sample"]}),
     ("POST /v1/hosts/tags", {"scope": {"targets": ["{target_id}"]}, "add": ["sample"]}),
     ("POST /v1/hosts/{host_id}/annotations", {"note": "sample"}),

@@ -347,12 +347,12 @@ async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path
 
 async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue, api: ApiHarness) -> None:
     async with signed_in(api, queue.caller.workspace_id) as console:
-        groups = await console.open("/findings")
+        groups = await console.open("/findings?view=groups")
         upgrade = await console.open(links_of(groups, "tbody a")[0])
         form = links_of(upgrade, "#bulk a")[0]
         await console.submit(form, {"assignee": MEMBER})
         mine = await console.open("/findings?assignee=me")
-        report = await console.submit(links_of(mine, ".heading .actions a")[0], {"format": "json"})
+        report = await console.submit(links_of(mine, ".heading .actions a")[-1], {"format": "json"})
         await console.submit(form, {"accepted_until": "2999-01-01", "reason": "Later", "assignee": "none"})
         detail = await console.open(links_of(upgrade, "tbody a")[0])
 

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
+import httpx2
 from temporalio.testing import ActivityEnvironment
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
@@ -21,7 +22,9 @@ class Importer:
 
     async def run(self, content: bytes, **query: str) -> dict[str, Any]:
         """Upload a file, do the work of its workflow and return the summary."""
-        response = await self.caller.http.post(PATH, content=content, params=query)
+        return await self.finish(await self.caller.http.post(PATH, content=content, params=query))
+
+    async def finish(self, response: httpx2.Response) -> dict[str, Any]:
         assert response.status_code == 202, response.text
         run_id, pool = UUID(response.json()["run_id"]), self.api.pool
         rows = await pool.fetch("SELECT id::text FROM dispatches WHERE run_id = $1", run_id)

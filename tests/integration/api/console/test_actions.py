@@ -87,6 +87,13 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         {"uri": "https://example.com/a.json"},
         "Processing https://example.com/a.json",
     ),
+    ("/advisories/sync", {"feeds": "kev"}, "KEV ◐ Running Waiting for the files"),
+    (
+        "/findings/new",
+        {"name": "Weak reset", "severity": "low", "location": "acme.test"},
+        "Finding submitted.",
+    ),
+    ("/runs/new", {"target": "acme.test", "resolver": "192.0.2.53"}, "Run started."),
     ("/advisories/sources/{source_id}/delete", {}, "not nginx.json"),
     ("/scope/ranges/new", {"cidr": "192.168.1.0/24"}, "192.168.1.0/24"),
     ("/scope/ranges/remove?cidr=192.168.1.0/24", {}, "not 192.168.1.0/24"),

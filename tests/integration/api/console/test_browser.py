@@ -16,6 +16,7 @@ from tests.support.console.client import MEMBER, PASSWORD, create_link, totp_cod
 from tests.support.console.pages import CONTENT
 from tests.support.console.seed import HOSTILE, STEPS, FakeScanner, fill_path, run_lanes, seed_workspace
 from tests.support.link import Link
+from tests.support.registry.importer import Importer
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -96,7 +97,6 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     assert await page.evaluate("window.isSamePage")
 
     await press(tab.find("Findings"))
-    await press(tab.find("List each finding"))
     for name in ("Environment file", "Git repository"):
         await press(tab.row(name).get_by_role("checkbox"), "Space")
     await press(tab.find("Triage"))
@@ -115,6 +115,60 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
         await press(tab.find("Download report", "dialog"))
     report = json.loads((await (await started.value).path()).read_text())
     assert "Directory listing enabled" in {finding["name"] for finding in report["findings"]}
+
+
+async def test_twenty_findings_are_triaged_by_keyboard_without_leaving_the_list(
+    api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page, keyboard, side = tab.page, tab.page.keyboard, tab.page.locator("#side")
+    rows = "".join(f"Weakness {number:02},high,h{number % 2}.test\n" for number in range(20))
+    await Importer(api, caller).run(f"Title,Severity,Location\n{rows}".encode())
+    names = [each["name"] for each in (await caller.http.get("/v1/findings")).json()["items"]]
+    # The first page keeps its rows, so it has to be turned. Later pages lose rows and gain those of the next.
+    keys = "vvvvvv" + "fdevffvdffeffd"
+
+    async def type_key(key: str) -> None:
+        await expect(side).not_to_have_attribute("aria-busy", "true")
+        await keyboard.press(key)
+
+    async def fill_form(key: str, text: str) -> None:
+        await type_key(key)
+        await expect(side).to_have_attribute("aria-busy", "false")
+        await expect(page.locator("dialog [required]")).to_be_focused()
+        await keyboard.type(text)
+        await keyboard.press("Control+Enter" if key == "c" else "Enter")
+
+    await tab.open_live("/findings?limit=6")
+    await page.evaluate("window.isSamePage = true")
+    await type_key("j")
+    await fill_form("c", "jk")
+    await expect(side.locator(".timeline p")).to_have_text("jk")
+    assert not await browser.find_accessibility_violations(page)
+    await fill_form("f", " ")
+    await expect(page.get_by_role("alert")).to_contain_text("Give a reason")
+    await type_key("Escape")
+    for number, (name, key) in enumerate(zip(names, keys, strict=True)):
+        if number in (6, 7):  # Back over the start of a page, and to a row that has left the filter.
+            await expect(side.locator(".heading h2")).to_have_text(name)
+            await type_key("k")
+            await expect(side.locator(".heading h2")).to_have_text(names[number - 1])
+            await type_key("j")
+        await expect(side.locator(".heading h2")).to_have_text(name)
+        await expect(page.locator("tr[aria-current]")).to_contain_text(name)
+        await fill_form(key, str(number))
+    await expect(side.get_by_role("status")).to_have_text("Updated 1 finding. This is the end of the list.")
+    await browser.resize(page, browser.PHONE_WIDTH)
+    assert not await browser.scrolls_sideways(page)
+    await type_key("Escape")
+    await expect(side).to_be_hidden()
+    await expect(page.get_by_label("Assignee")).to_be_hidden()
+    await press(tab.find("More filters"))
+    await expect(page.get_by_label("Assignee")).to_be_visible()
+
+    assert await page.evaluate("window.isSamePage")
+    statuses = {"v": "confirmed", "f": "false_positive", "e": "accepted", "d": "resolved"}
+    stored = await api.pool.fetch("SELECT name, status, triage ->> 'reason' FROM vulnerabilities")
+    assert set(map(tuple, stored)) == {(names[n], statuses[key], str(n)) for n, key in enumerate(keys)}
 
 
 async def test_second_factor_from_setup_to_a_sign_in_link(api: ApiHarness, caller: Caller, tab: Tab) -> None:

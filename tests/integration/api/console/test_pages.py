@@ -62,6 +62,7 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
     for path, expected in CONTENT.items():
         response = await console.open(fill_path(path, ids))
         assert expected in text_of(response), path
+        assert "`" not in text_of(response).replace(HOSTILE.strip(), ""), path
         assert_safe(response)
     screenshot = await console.open(f"/screenshots/{ids['screenshot_id']}")
     assert screenshot.content.startswith(b"\x89PNG")
@@ -156,3 +157,26 @@ async def test_service_page_shows_exposures_and_coverage(
     assert f"CVE-2099-1000: {HOSTILE.strip()}" in text_of(page)
     assert "nginx 1.18.0: matched against 1 advisory" in text_of(page)
     assert_safe(page)
+
+
+async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    assert "No CVE data is loaded" in text_of(await console.open("/findings"))
+    async with signed_in(api, caller.workspace_id, "admins", "bo@acme.test") as member:
+        assert "Ask an operator to load it." in text_of(await member.open("/advisories"))
+        assert (await member.http.get("/advisories/sync")).status_code == 403
+        assert "is being loaded" in text_of(await console.submit("/advisories/sync", {"feeds": "nvd"}))
+        item_id = await api.pool.fetchval("SELECT item_id FROM feeds")
+        await caller.http.post(f"/v1/work-items/{item_id}/cancel")
+        assert "NVD ✕ Failed It was cancelled." in text_of(await console.open("/advisories"))
+        assert "NVD ✕ Failed 0" in text_of(await member.open("/advisories"))
+
+    await api.pool.execute(
+        "UPDATE feeds SET status = 'loaded', records = 1200, source = 'https://mirror.test'"
+    )
+    loaded = text_of(await console.open("/advisories"))
+    assert "NVD ✓ Loaded 1,200" in loaded
+    assert "No CVE data" not in loaded + text_of(await console.open("/findings"))
+    await console.submit("/advisories/sync", {"feeds": "nvd"})
+    assert await api.pool.fetchval("SELECT source FROM feeds") == "https://mirror.test"

@@ -66,7 +66,7 @@ SELECT v.workspace_id, v.id, a.id, v.id, 'shared', 'https://shop.acme.test/', no
 FROM vulnerabilities v, assets a WHERE v.name = 'Shared weakness' AND a.value = 'shop.acme.test';
 """
 _QUERIES: Final = (
-    "?view=list", "?view=list&_csv=1", "?_csv=1", "?q=acme", "?q=.test", "?search=acme", "?sort=-risk",
+    "?view=groups", "?_csv=2", "?_csv=1", "?q=acme", "?q=.test", "?search=acme", "?sort=-risk",
     "?gone=true", "?host=*.acme.test", "?host=127.9.0.0/24", "?host=ci.acme.tes", "?tag=zebr",
     "?target=acme.test", "?target=127.8.0.1", "?run={run_id}", "?host_id={host_id}", "?service={service_id}",
     "?project=Zebr", "?project={project_id}", "?ids={finding_id}",
