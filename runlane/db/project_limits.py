@@ -33,8 +33,9 @@ async def limit_to_projects(conn: Connection, project_ids: Collection[UUID] | No
         _limited.reset(token)
 
 
-def is_limited(conn: Connection) -> bool:
-    return _limited.get() is conn
+def is_limited(conn: Connection | None = None) -> bool:
+    """Return whether a connection, or else any of the current task, is limited to projects."""
+    return _limited.get() is conn if conn else _limited.get() is not None
 
 
 @asynccontextmanager

@@ -50,6 +50,7 @@ JOIN vulnerabilities v ON v.workspace_id = $1 AND v.id = o.entry_id AND v.run_id
 WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 1, 2
 """
 
+# Without OFFSET, the planner expects a single target to leave one host, and pairs each with each finding.
 _WORST: Final = f"""
 SELECT id, value FROM (
   SELECT a.id, a.value, v.severity_rank, {IS_COUNTED} AS is_counted FROM vulnerabilities v
@@ -57,7 +58,8 @@ SELECT id, value FROM (
     SELECT DISTINCT asset_id FROM finding_locations WHERE finding_id = v.id AND status = 'open') l
   JOIN assets a ON a.workspace_id = $1 AND a.id = l.asset_id
   WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
-    SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL)
+    SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL
+    OFFSET 0)
   ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst
 WHERE is_counted
 GROUP BY id, value ORDER BY array_agg(severity_rank ORDER BY severity_rank DESC) DESC, value LIMIT $2

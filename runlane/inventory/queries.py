@@ -15,6 +15,7 @@ from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.project_limits import is_limited
 from runlane.db.tables import (
     asset_services,
     assets,
@@ -574,6 +575,10 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     deleted = select(targets.c.id).where(
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
+    if is_limited():
+        # With few targets, the planner expects an anti join to leave one host. It would then pair each host
+        # with each finding, because the member's view of the findings has no index by host.
+        deleted = deleted.offset(0)
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
     if table is vulnerabilities:
         at_address = [_is_found_in]
