@@ -31,6 +31,7 @@ from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.inventory import staleness, triage
+from runlane.inventory.projects import reminders
 from runlane.inventory.sources import service as sources
 from runlane.knowledge import maintenance as knowledge
 from runlane.knowledge.feeds import service as feeds
@@ -127,6 +128,8 @@ class SweepActivities:
             SweepPart.UNREACHABLE_FINDINGS: paged(
                 triage.find_long_unreachable, triage.close_unreachable, days=periods.unreachable_days
             ),
+            SweepPart.REMINDERS: paged(reminders.find_due_findings, reminders.send_reminders),
+            SweepPart.PROJECT_SUMMARIES: paged(reminders.find_due_summaries, reminders.send_summaries),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
             SweepPart.OLD_RUNS: per_run(
                 compaction.find_expired_runs, compaction.prune_runs, periods.jobs_days

@@ -340,6 +340,7 @@ class EntryFilters(ScopeParams):
     technology: SearchText | None = Field(None, description="Part of a technology's name and version.")
     title: SearchText | None = Field(None, description="Part of the service's page title.")
     mark: HostMark | None = Field(None, description="Filter by a mark that sources gave the host.")
+    unowned: bool | None = Field(None, description="The host is in no project.")
 
     @property
     def filters(self) -> InventoryFilter:
@@ -352,6 +353,7 @@ class EntryFilters(ScopeParams):
             technology=self.technology,
             title=self.title,
             mark=self.mark,
+            unowned=self.unowned,
             search=self.search,
         )
 
@@ -394,6 +396,7 @@ class FindingFilters(EntryFilters):
     assignee: SearchText | None = Field(None, description="A member's email address, `me` or `none`.")
     exploited: bool | None = Field(None, description="Known to be exploited by attackers.")
     overdue: bool | None = Field(None, description="Open after its due date.")
+    undated: bool | None = Field(None, description="Without a due date.")
     since: Annotated[SearchText, AfterValidator(_validate_since)] | None = Field(
         None, description="First seen since a date, a time, or an age such as `24h`, `7d` or `4w`."
     )
@@ -408,7 +411,17 @@ class FindingFilters(EntryFilters):
         return replace(
             self.filters,
             **self.model_dump(
-                include={"severity", "kind", "verdict", "exploited", "overdue", "group", "check", "cve"}
+                include={
+                    "severity",
+                    "kind",
+                    "verdict",
+                    "exploited",
+                    "overdue",
+                    "undated",
+                    "group",
+                    "check",
+                    "cve",
+                }
             ),
             status=tuple(FindingStatus) if "any" in self.status else self.status or OPEN_STATUSES,
             assignee=self.assignee and _resolve_assignee(self.assignee, caller),

@@ -1,14 +1,23 @@
 """Routes for projects, which are named sets of hosts selected by rules."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 from uuid import UUID
 
 from fastapi import Path, Response
 
-from api.dependencies import Paging, ReadTargets, WriteTargets
+from api.dependencies import Access, Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
-from api.projects.schemas import NewProject, Project, ProjectDetail, ProjectHost, ProjectPatch, ProjectRule
+from api.projects.schemas import (
+    NewProject,
+    Project,
+    ProjectDetail,
+    ProjectHost,
+    ProjectLink,
+    ProjectPatch,
+    ProjectRule,
+    ProjectSettings,
+)
 from api.request_events import emits, response_fields
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
@@ -17,6 +26,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
+from runlane.workspaces.api_keys import Scope
 
 router = create_router("projects")
 
@@ -37,20 +47,21 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Create a project: a set of hosts that is defined by rules.
 
-    Existing and future hosts that match any of its rules are added to it in the background.
+    Existing and future hosts that match any of its rules are added to it in the background. Their open
+    findings get its owner as their assignee, and a due date from its days to fix.
     """
     rules = _to_rules(body.rules)
     row = await service.create_project(
-        access.conn, access.workspace_id, body.name, rules, access.audit_context(None)
+        access.conn, access.workspace_id, body.name, rules, access.audit_context(None), _to_settings(body)
     )
-    return with_etag(response, ProjectDetail.model_validate(row))
+    return with_etag(response, await _to_detail(access, row))
 
 
 @router.get("/projects/{project_id}", responses=problems(NotFound))
 async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
-    """Get a project with its rules and host count."""
+    """Get a project with its rules, settings, host count, schedules and channels."""
     row = await service.get_project(access.conn, access.workspace_id, project_id)
-    return with_etag(response, ProjectDetail.model_validate(row))
+    return with_etag(response, await _to_detail(access, row))
 
 
 @router.patch("/projects/{project_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired))
@@ -62,13 +73,13 @@ async def update_project(
     response: Response,
     if_match: IfMatch = None,
 ) -> ProjectDetail:
-    """Rename a project or replace its rules. Send its `ETag` in `If-Match`."""
+    """Change a project's name, rules or settings. Send its `ETag` in `If-Match`."""
     rules = None if body.rules is None else _to_rules(body.rules)
-    changes = service.ProjectUpdate(parse_if_match(if_match), body.name, rules)
+    changes = service.ProjectUpdate(parse_if_match(if_match), body.name, rules, _to_settings(body))
     row = await service.update_project(
         access.conn, access.workspace_id, project_id, changes, access.audit_context(None)
     )
-    return with_etag(response, ProjectDetail.model_validate(row))
+    return with_etag(response, await _to_detail(access, row))
 
 
 @router.delete("/projects/{project_id}", responses=problems(NotFound, Conflict))
@@ -91,6 +102,26 @@ async def list_project_hosts(
     await service.get_project(access.conn, access.workspace_id, project_id)
     page = await service.list_project_assets(access.conn, access.workspace_id, project_id, query.page)
     return PageOf[ProjectHost].model_validate(page)
+
+
+async def _to_detail(access: Access, row: service.ProjectWithRules) -> ProjectDetail:
+    project = ProjectDetail.model_validate(row)
+    links = {
+        name: [
+            ProjectLink.model_validate(each) for each in await load(access.conn, access.workspace_id, row.id)
+        ]
+        for name, scope, load in (
+            ("schedules", Scope.RUNS_READ, service.list_schedules),
+            ("channels", Scope.INTEGRATIONS_READ, service.list_channels),
+        )
+        if access.principal.has(scope)
+    }
+    return project.model_copy(update=links)
+
+
+def _to_settings(body: ProjectSettings) -> service.ProjectSettings:
+    given = body.model_dump(include=set(ProjectSettings.model_fields), exclude_unset=True)
+    return cast("service.ProjectSettings", given)
 
 
 def _to_rules(rules: list[ProjectRule]) -> list[MembershipRule]:

@@ -7,7 +7,8 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import Printable, RequestModel, ResponseModel
-from runlane.inventory.projects.model import MAX_RULES, RuleKind
+from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.inventory.projects.model import MAX_DAYS_TO_FIX, MAX_RULES, RuleKind
 
 ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
@@ -22,14 +23,30 @@ class ProjectRule(RequestModel):
 Rules = Annotated[list[ProjectRule], Field(max_length=MAX_RULES)]
 
 
-class NewProject(RequestModel):
+Days = Annotated[int, Field(ge=0, le=MAX_DAYS_TO_FIX)]
+Owner = Annotated[Printable, StringConstraints(min_length=1, max_length=320)]
+
+
+class ProjectSettings(RequestModel):
+    """What a project gives to its findings, and whether it reports on them."""
+
+    owner: Owner | None = Field(
+        None, description="The member to whom findings are assigned. Null removes them."
+    )
+    days_to_fix: dict[FindingSeverity, Days] = Field(
+        {}, description="Days until a finding is due, by severity. Other severities get no due date."
+    )
+    weekly_summary: bool = Field(False, description="Send a summary to the owner and the project's channels.")
+
+
+class NewProject(ProjectSettings):
     """A project to create."""
 
     name: ProjectName
     rules: Rules
 
 
-class ProjectPatch(RequestModel):
+class ProjectPatch(ProjectSettings):
     """Changes to a project. Omitted fields are kept."""
 
     name: ProjectName | None = None
@@ -51,6 +68,16 @@ class Project(ResponseModel):
     version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
+    owner: str | None
+    days_to_fix: dict[str, int]
+    weekly_summary: bool
+
+
+class ProjectLink(ResponseModel):
+    """A schedule or integration whose scope names a project."""
+
+    id: UUID
+    name: str
 
 
 class ProjectDetail(Project):
@@ -58,6 +85,8 @@ class ProjectDetail(Project):
 
     rules: list[NormalizedProjectRule]
     hosts: int = Field(description="The current number of hosts. It lags briefly after a rule change.")
+    schedules: list[ProjectLink] | None = Field(None, description="Null without `runs:read`.")
+    channels: list[ProjectLink] | None = Field(None, description="Null without `integrations:read`.")
 
 
 class ProjectHost(ResponseModel):

@@ -64,13 +64,19 @@ CREATE TABLE projects (
   due_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   evaluation_cursor uuid,
   needs_reevaluation boolean NOT NULL DEFAULT false,
+  owner_id uuid,
+  days_to_fix jsonb NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(days_to_fix) = 'object'),
+  weekly_summary boolean NOT NULL DEFAULT false,
+  summarized_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   deleted_at timestamptz,
-  UNIQUE (workspace_id, id)
+  UNIQUE (workspace_id, id),
+  FOREIGN KEY (workspace_id, owner_id) REFERENCES members (workspace_id, id) ON DELETE SET NULL (owner_id)
 );
 COMMENT ON COLUMN projects.updated_at IS 'When its rules were last edited.';
 COMMENT ON COLUMN projects.due_at IS 'When membership is next evaluated.';
 COMMENT ON COLUMN projects.evaluation_cursor IS 'Last evaluated asset; NULL before the first.';
 COMMENT ON COLUMN projects.needs_reevaluation IS 'Inputs changed during the current pass.';
+COMMENT ON COLUMN projects.days_to_fix IS 'Days by severity. A severity that is missing gets no due date.';
 CREATE UNIQUE INDEX projects_name ON projects (workspace_id, name) WHERE deleted_at IS NULL;
 CREATE INDEX projects_due ON projects (due_at) WHERE deleted_at IS NULL;
 

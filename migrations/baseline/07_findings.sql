@@ -51,7 +51,11 @@ CREATE TABLE vulnerabilities (
   fixed_in text,
   sources jsonb NOT NULL DEFAULT '[]',
   assignee_id uuid,
+  assigned_by text CHECK (assigned_by IN ('project', 'user')),
   due_on date,
+  dated_by text CHECK (dated_by IN ('project', 'user')),
+  due_from date,
+  last_reminder text,
   accepted_until date,
   severity_override text
     CHECK (severity_override IN ('info', 'low', 'medium', 'high', 'critical')),
@@ -82,6 +86,9 @@ COMMENT ON COLUMN vulnerabilities.triage IS 'Manual triage (by, reason, at); NUL
 COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 of the check and of where it was first seen.';
 COMMENT ON COLUMN vulnerabilities.asset_id IS 'The host that it is named after. `finding_locations` has all of them.';
 COMMENT ON COLUMN vulnerabilities.is_alerted IS 'Whether an event has reported this exposure as open.';
+COMMENT ON COLUMN vulnerabilities.assigned_by IS 'Who set or cleared the assignee. `dated_by` is for the due date.';
+COMMENT ON COLUMN vulnerabilities.due_from IS 'The day from which a project counts its days to fix.';
+COMMENT ON COLUMN vulnerabilities.last_reminder IS 'The kind, due date and assignee of the last reminder.';
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
@@ -216,6 +223,24 @@ END $$ SET enable_seqscan = off SET jit = off;
 CREATE TRIGGER record_transition AFTER UPDATE OF status, first_seen ON vulnerabilities FOR EACH ROW
   WHEN (NEW.status <> OLD.status OR NEW.first_seen <> OLD.first_seen)
   EXECUTE FUNCTION runlane_record_finding_transition();
+
+-- A reopened finding counts its days to fix anew, and its project may fill in what a user had cleared.
+CREATE FUNCTION runlane_reset_assignment() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF NEW.dated_by = 'project' OR num_nonnulls(OLD.due_on, NEW.due_on) = 0 THEN
+    NEW.due_on := NULL;
+    NEW.due_from := NULL;
+    NEW.dated_by := NULL;
+  END IF;
+  IF num_nonnulls(OLD.assignee_id, NEW.assignee_id) = 0 THEN
+    NEW.assigned_by := NULL;
+  END IF;
+  NEW.last_reminder := NULL;
+  RETURN NEW;
+END $$;
+CREATE TRIGGER reset_assignment BEFORE UPDATE OF status ON vulnerabilities FOR EACH ROW
+  WHEN (NEW.status IN ('open', 'confirmed', 'unreachable') AND OLD.status NOT IN ('open', 'confirmed', 'unreachable'))
+  EXECUTE FUNCTION runlane_reset_assignment();
 
 CREATE TABLE finding_counts (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

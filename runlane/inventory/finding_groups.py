@@ -32,7 +32,7 @@ from runlane.scanning.tools.records import RecordSeverity
 MAX_MATCHES: Final = 10_000
 """Findings per action on all matches. They stay locked against merges until it commits."""
 
-_FACETS: Final = ("severity", "status", "kind", "verdict", "assignee", "exploited", "overdue")
+_FACETS: Final = ("severity", "status", "kind", "verdict", "assignee", "exploited", "overdue", "undated")
 _COLUMNS: Final = [
     each.name for each in finding_counts.c if each.name not in ("id", "workspace_id", "findings")
 ]
@@ -52,6 +52,7 @@ class FindingCounts:
     assignee: dict[str, int]
     exploited: int
     overdue: int
+    undated: int
     is_partial: bool
     """Whether counting stopped at the limit, so that all numbers are lower bounds."""
 
@@ -99,6 +100,7 @@ async def count_findings(
         .label("assignee"),
         is_overdue(counts).label("is_overdue"),
         is_counted(counts).label("is_counted"),
+        counts.c.due_on.is_(None).label("is_undated"),
         *(condition.label(f"matches_{name}") for name, condition in conditions.items()),
     ]
     total = cast(func.sum(counts.c.findings), Integer)
@@ -116,6 +118,7 @@ async def count_findings(
         if row["is_counted"]:
             severity = list(RecordSeverity)[row["severity_rank"] - 1].value
             values |= {"severity": severity, "exploited": row["is_exploited"], "overdue": row["is_overdue"]}
+            values["undated"] = row["is_undated"]
         failed = {name for name in conditions if not row[f"matches_{name}"]}
         for name, value in values.items():
             if value and failed <= {name}:
@@ -126,6 +129,7 @@ async def count_findings(
         possible=facets.pop("possible").total(),
         exploited=facets.pop("exploited").total(),
         overdue=facets.pop("overdue").total(),
+        undated=facets.pop("undated").total(),
         is_partial=is_cut and not _is_precounted(filters),
         **{name: dict(counted) for name, counted in facets.items()},
     )

@@ -23,6 +23,7 @@ from runlane.db.tables import (
     http_responses,
     members,
     ports,
+    project_assets,
     run_observations,
     screenshots,
     service_checks,
@@ -114,6 +115,9 @@ class InventoryFilter:
     """A member's email address or user name, or `UNASSIGNED`."""
     exploited: bool | None = None
     overdue: bool | None = None
+    undated: bool | None = None
+    unowned: bool | None = None
+    """Whether the entry's host is in no project."""
     since: datetime | None = None
     """The earliest time at which a finding was first seen."""
     mark: str | None = None
@@ -428,6 +432,8 @@ def facet_conditions(
         conditions["exploited"] = table.c.is_exploited == filters.exploited
     if filters.overdue is not None:
         conditions["overdue"] = is_overdue(table) if filters.overdue else ~is_overdue(table)
+    if filters.undated is not None:
+        conditions["undated"] = table.c.due_on.is_(None) if filters.undated else table.c.due_on.is_not(None)
     return conditions
 
 
@@ -591,6 +597,11 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         conditions.append(containment.of_run_targets(filters.selected_by))
     if filters.mark is not None:
         conditions.append(marks.has_mark(filters.mark))
+    if filters.unowned is not None:
+        is_owned = (
+            select(project_assets.c.asset_id).where(_references(project_assets, "asset_id", assets)).exists()
+        )
+        conditions.append(~is_owned if filters.unowned else is_owned)
     if filters.asset_ids is not None:
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
     if table is vulnerabilities and (filters.scope or conditions[1:]):

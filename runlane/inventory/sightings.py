@@ -23,6 +23,7 @@ from runlane.inventory import events
 from runlane.inventory.locations import choose_hosts, get_run_starts, has_left_sql
 from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
 from runlane.inventory.subjects import PinnedAsset, fetch_sharing_assets
+from runlane.inventory.triage import MANUAL_VALUES
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
@@ -347,10 +348,10 @@ def _link(sighting: Sighting, by_host: Sequence[list[_Location]], of_service: by
 
 
 # The finding that stays is the one that people have worked on.
-_RANK: Final = """
+_RANK: Final = f"""
 SELECT * FROM (SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND fingerprint = ANY ($2)
                ORDER BY fingerprint FOR NO KEY UPDATE) v
-ORDER BY status IN ('resolved', 'closed'), num_nonnulls(triage, assignee_id, due_on, severity_override) = 0,
+ORDER BY status IN ('resolved', 'closed'), {MANUAL_VALUES} = 0,
   status IN ('accepted', 'false_positive'), id
 """
 

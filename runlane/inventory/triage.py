@@ -4,6 +4,7 @@
 Later scans change only the status, and not that of an accepted or false positive finding.
 """
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -18,8 +19,10 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.inventory import (
     VulnerabilitiesUpdated,
+    VulnerabilityAssignment,
     VulnerabilityChanged,
     VulnerabilityDetected,
+    VulnerabilityMention,
     VulnerabilityStatusUpdated,
     VulnerabilityUpdated,
 )
@@ -38,6 +41,12 @@ from runlane.scanning.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
 """Maximum number of IDs in one triage request."""
+
+MAX_MENTIONS: Final = 10
+"""Maximum number of members that one comment can mention."""
+
+_MENTION: Final = re.compile(r"(?<![\w.@/])@(\w(?:[\w.'+@-]*\w)?)")
+_SET_BY: Final = {"assignee": "assigned_by", "due_on": "dated_by"}
 
 
 class FindingStatus(StrEnum):
@@ -66,6 +75,11 @@ UNCOUNTED_VERDICT: Final = "possible"
 
 A patched host can have many of those, so they are listed and counted separately.
 """
+
+MANUAL_VALUES: Final = """num_nonnulls(triage, severity_override,
+  CASE WHEN assigned_by IS DISTINCT FROM 'project' THEN assignee_id END,
+  CASE WHEN dated_by IS DISTINCT FROM 'project' THEN due_on END)"""
+"""SQL for the number of a finding's values that users have set."""
 
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
 _ALERTING_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
@@ -122,6 +136,18 @@ class ActivityRow:
         return " ".join(_describe(self.changes)) or "Commented."
 
 
+@dataclass(frozen=True, slots=True)
+class _Update:
+    """What one request does to all of its findings. `mentioned` has members' names by their IDs."""
+
+    audit: AuditContext
+    comment: str | None
+    now: datetime
+    assignee_id: Any
+    mentioned: Mapping[UUID, str]
+    is_bulk: bool
+
+
 _RECORD_ACTIVITY: Final = """
 INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
 SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
@@ -148,7 +174,8 @@ async def update_findings(
 
     Raises:
         NotFound: `finding.not_found`.
-        Invalid: `finding.assignee`, the assignee is not a member or cannot see one of the findings.
+        Invalid: `finding.assignee`, the assignee is not a member or cannot see one of the findings;
+            `finding.mentions`, a mention is ambiguous or there are too many.
     """
     ids, v = set(finding_ids), vulnerabilities.c
     chosen = v.workspace_id == workspace_id, query.any_of(v.id, ids)
@@ -164,6 +191,13 @@ async def update_findings(
     wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
     values = await _to_columns(conn, workspace_id, wanted, audit, now)
     reason, comment = audit.clean_reason, comment and scrub_text(comment)
+    mentioned = await _find_mentioned(conn, workspace_id, comment or "")
+    # A user who chooses the value that a project gave also takes it over.
+    for column in (column for name, column in _SET_BY.items() if name in changes):
+        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, ids))
+        await query.execute(
+            conn, statement.where(v[column].is_distinct_from("user")).values({column: "user"})
+        )
     differences = {row["id"]: _compare(row, wanted, reason) for row in rows}
     if changed := [key for key, difference in differences.items() if difference]:
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
@@ -179,7 +213,8 @@ async def update_findings(
     await conn.execute(
         _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
     )
-    events = _build_events(workspace_id, entries, audit, comment, now, is_bulk=len(ids) > 1)
+    context = _Update(audit, comment, now, values.get("assignee_id"), mentioned, is_bulk=len(ids) > 1)
+    events = _build_events(workspace_id, entries, context)
     await outbox.insert(conn, await run_in_thread(workspace_id, lambda: list(events)))
     if changed and changes.keys() - {"status"}:  # Status events are audited themselves.
         subject = (
@@ -323,7 +358,7 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     v = vulnerabilities.c
     statement = (
         select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
-        .add_columns(v.status, v.accepted_until, v.due_on, v.severity_override)
+        .add_columns(v.status, v.accepted_until, v.assignee_id, v.due_on, v.severity_override)
         .add_columns(v.url, v.upgrade, _LAST_OPEN_SEVERITY.label("previous_severity"))
         .where(*conditions)
         .order_by(v.workspace_id, v.fingerprint)
@@ -350,6 +385,25 @@ async def _to_columns(
         values["triage"] = {"by": audit.name, "reason": audit.clean_reason, "at": now.isoformat()}
         values["missed"] = 0
     return values
+
+
+async def _find_mentioned(conn: Connection, workspace_id: UUID, comment: str) -> dict[UUID, str]:
+    """Return the members whom a comment names: in full, or by a part before the `@` that no other has."""
+    if not (wanted := set(_MENTION.findall(comment.lower()))):
+        return {}
+    statement = select(members.c.id, members.c.subject).filter_by(workspace_id=workspace_id, removed_at=None)
+    known, found = await query.fetch_records(conn, statement), {}
+    for name in wanted:
+        exact = [row for row in known if row["subject"].lower() == name]
+        rows = exact or [row for row in known if row["subject"].lower().partition("@")[0] == name]
+        if rows[1:]:
+            detail = f"'@{name}' matches several members. Write the whole address after the @."
+            raise Invalid(detail, code="finding.mentions", fields={"comment": detail})
+        found.update({row["id"]: row["subject"] for row in rows})
+    if len(found) > MAX_MENTIONS:
+        detail = f"A comment can mention {MAX_MENTIONS} members, not {len(found)}. Remove some."
+        raise Invalid(detail, code="finding.mentions", fields={"comment": detail})
+    return found
 
 
 def _compare(row: Record, wanted: Mapping[str, object], reason: str | None) -> dict[str, object]:
@@ -397,12 +451,9 @@ def _describe_rise(before: Record, after: Record | Mapping[str, object]) -> Vuln
 def _build_events(
     workspace_id: UUID,
     entries: Sequence[tuple[Record, dict[str, Any]]],
-    audit: AuditContext,
-    comment: str | None,
-    now: datetime,
-    *,
-    is_bulk: bool,
+    request: _Update,
 ) -> Iterator[Envelope]:
+    audit, comment, now, is_bulk = request.audit, request.comment, request.now, request.is_bulk
     leaves, reason = EVENT_CATALOG.vulnerability, audit.clean_reason
     shared: dict[str, Any] = {"workspace_id": workspace_id, "ordinal": now.isoformat(), "actor": audit.actor}
     statuses = []
@@ -420,8 +471,33 @@ def _build_events(
         if _is_raised(row, changes):
             others.pop("severity_override", None)
             yield envelope(leaves.detected, _describe_rise(row, dict(row) | changes), **about)
+        if assignee := changes.get("assignee"):
+            due_on = changes.get("due_on", row["due_on"])
+            assignment = VulnerabilityAssignment(
+                **finding,
+                member_id=request.assignee_id,
+                assignee=assignee,
+                due_on=due_on and str(due_on),
+                comment=comment,
+            )
+            yield envelope(leaves.assigned, assignment, **about)
+        for member_id, name in request.mentioned.items():
+            mention = VulnerabilityMention(
+                **finding,
+                member_id=member_id,
+                member=name,
+                mentioned_by=audit.name or "Someone",
+                comment=comment or "",
+            )
+            yield envelope(leaves.mentioned, mention, **about | {"ordinal": f"{now.isoformat()}/{member_id}"})
         if others or comment:
-            updated = VulnerabilityUpdated(**finding, changes=_describe(others), comment=comment)
+            is_told = "assignee" in changes or row["assignee_id"] in request.mentioned
+            updated = VulnerabilityUpdated(
+                **finding,
+                changes=_describe(others),
+                comment=comment,
+                member_id=None if is_told else row["assignee_id"],
+            )
             yield envelope(leaves.updated, updated, **about)
     if is_bulk and statuses:
         total = VulnerabilitiesUpdated(vulnerabilities=len(statuses), after=statuses[0], reason=reason)

@@ -42,7 +42,8 @@ from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
 from runlane.inventory.locations import place_exposures
-from runlane.inventory.triage import IS_OPEN, IS_UNSETTLED
+from runlane.inventory.projects.assignment import assign_findings
+from runlane.inventory.triage import IS_OPEN, IS_UNSETTLED, MANUAL_VALUES
 from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
 from runlane.knowledge.advisories import Advisory, load_advisories, load_exploited, load_statements
@@ -195,8 +196,8 @@ _ADDRESS: Final = (
     .limit(1)
     .scalar_subquery()
 )
-_STANDING: Final[ColumnElement[int]] = literal_column("""(
-  SELECT coalesce(max(1 + sign(num_nonnulls(triage, assignee_id, due_on, severity_override))), 0)::int
+_STANDING: Final[ColumnElement[int]] = literal_column(f"""(
+  SELECT coalesce(max(1 + sign({MANUAL_VALUES})), 0)::int
   FROM vulnerabilities
   WHERE service_id = asset_services.id AND verdict IS NOT NULL AND status <> 'closed')""")
 _SERVICES: Final = (
@@ -615,6 +616,8 @@ async def _write(
     await conn.execute(_SET_ALERTED, workspace_id, toggled)
     await conn.executemany(_SAVE_COVERAGE, coverage)
     await outbox.insert(conn, events)
+    # The projects lane would miss those that cause no event.
+    await assign_findings(conn, workspace_id, [row["id"] for row in written])
 
 
 def _event(workspace_id: UUID, state: _Identity, leaf: Leaf[VulnerabilityChanged] | None) -> Envelope:

@@ -29,6 +29,8 @@ class SweepPart(StrEnum):
     MISSED_FIRINGS = "missed_firings"
     EXPIRED_ACCEPTANCES = "expired_acceptances"
     UNREACHABLE_FINDINGS = "unreachable_findings"
+    REMINDERS = "reminders"
+    PROJECT_SUMMARIES = "project_summaries"
     STALE_INVENTORY = "stale_inventory"
     OLD_JOBS = "old_jobs"
     OLD_RUNS = "old_runs"
@@ -106,8 +108,14 @@ _ALL: Final = (
     Sweep(
         "inventory",
         DAY,
-        (SweepPart.EXPIRED_ACCEPTANCES, SweepPart.STALE_INVENTORY, SweepPart.UNREACHABLE_FINDINGS),
-        "Reopen expired accepted risks, and mark unconfirmed entries as stale.",
+        (
+            SweepPart.EXPIRED_ACCEPTANCES,
+            SweepPart.STALE_INVENTORY,
+            SweepPart.UNREACHABLE_FINDINGS,
+            SweepPart.REMINDERS,
+            SweepPart.PROJECT_SUMMARIES,
+        ),
+        "Reopen expired accepted risks, mark unconfirmed entries as stale, and send reminders and summaries.",
         at=2 * HOUR,
     ),
     Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),

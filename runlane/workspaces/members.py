@@ -341,6 +341,16 @@ async def move_member(
     return member
 
 
+# Locks in the order of the projects lane. The evaluation that this requests reassigns the projects' findings.
+_RELEASE_PROJECTS: Final = """
+UPDATE projects SET owner_id = NULL, version = version + 1, due_at = least(due_at, clock_timestamp()),
+  needs_reevaluation = evaluation_cursor IS NOT NULL
+WHERE id = ANY (ARRAY(
+  SELECT id FROM projects WHERE workspace_id = $1 AND owner_id = $2 AND id <> ALL ($3::uuid[])
+  ORDER BY id FOR NO KEY UPDATE))
+"""
+
+
 async def limit_member(
     conn: Connection,
     workspace_id: UUID,
@@ -351,7 +361,7 @@ async def limit_member(
 ) -> MemberDetails:
     """Limit a member or invitation to existing projects, or lift the limit with None.
 
-    This affects open sessions immediately.
+    This affects open sessions immediately. Other projects that the member owned lose their owner.
 
     Raises:
         NotFound: `member.not_found`.
@@ -361,6 +371,8 @@ async def limit_member(
         previous = await get_member(conn, workspace_id, member_id)
         caller.require_grantable(previous.scopes)
         member = await _set_projects(conn, previous, project_ids)
+    if project_ids is not None:
+        await conn.execute(_RELEASE_PROJECTS, workspace_id, member_id, list(project_ids))
     if member != previous:
         await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
     return member
@@ -372,7 +384,7 @@ async def remove_member(
     """Remove and sign out a member and end the credentials that they issued, or cancel an invitation.
 
     The member's row is kept, so that the audit log can still show their name. So is their second factor,
-    or removing and inviting them again would be a way around it.
+    or removing and inviting them again would be a way around it. Their projects lose their owner.
 
     Raises:
         NotFound: `member.not_found`.
@@ -383,6 +395,7 @@ async def remove_member(
         caller.require_grantable(member.scopes)
         await _update(conn, member, removed_at=query.clock_timestamp(), oidc_issuer=None, oidc_subject=None)
     await close_all_sessions(conn, workspace_id, member_id)
+    await conn.execute(_RELEASE_PROJECTS, workspace_id, member_id, [])
     await query.execute(conn, delete(passwords).filter_by(workspace_id=workspace_id, member_id=member_id))
     events = EVENT_CATALOG.member
     await _emit(

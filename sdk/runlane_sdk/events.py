@@ -278,6 +278,18 @@ class ProjectRunStarted(EventPayload):
     reason: str | None = None
 
 
+class ProjectSummarized(EventPayload):
+    project_id: UUID
+    name: str
+    member_id: UUID | None = None
+    open_findings: int
+    urgent_findings: int
+    overdue_findings: int
+    undated_findings: int
+    new_findings: int
+    fixed_findings: int
+
+
 class ProjectTriggerMatched(EventPayload):
     project_id: UUID
     name: str
@@ -369,6 +381,17 @@ class TargetUpdated(EventPayload):
     reason: str | None = None
 
 
+class VulnerabilityAssigned(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
+
+
 class VulnerabilityBulkUpdated(EventPayload):
     vulnerabilities: int
     after: str
@@ -391,6 +414,39 @@ class VulnerabilityDetected(EventPayload):
     url: str | None = None
     run_id: UUID | None = None
     previous_severity: str | None = None
+
+
+class VulnerabilityDueSoon(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
+
+
+class VulnerabilityMentioned(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    member_id: UUID
+    member: str
+    mentioned_by: str
+    comment: str
+
+
+class VulnerabilityOverdue(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
 
 
 class VulnerabilityReachable(EventPayload):
@@ -442,6 +498,7 @@ class VulnerabilityUpdated(EventPayload):
     severity: str
     changes: list[str]
     comment: str | None = None
+    member_id: UUID | None = None
 
 
 class WorkItemCancelled(EventPayload):

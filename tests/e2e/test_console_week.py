@@ -105,4 +105,4 @@ async def test_from_alert_to_verified_fix(tmp_path: Path, fork_server: ForkServe
     assert HOST in report
     assert NEIGHBOR not in report
     assert len(mailbox.messages) == 1
-    assert "new and 1 resolved" in report
+    assert "1 fixed and verified by a scan" in report

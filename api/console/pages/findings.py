@@ -28,6 +28,7 @@ from api.console.components import (
 from api.console.formatting import elapsed, humanize, plural, sentence, with_query
 from api.console.pages.rescans import retest_outcome
 from api.console.pages.tickets import ticket_actions, ticket_notices
+from api.console.project_facts import describe_projects
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
@@ -35,7 +36,7 @@ from api.inventory.schemas import Finding, FindingFilters, FindingGroup, Finding
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.finding_groups import FindingCounts, count_findings
-from runlane.inventory.projects.service import list_projects
+from runlane.inventory.projects.service import list_finding_projects, list_projects
 from runlane.inventory.queries import UNASSIGNED
 from runlane.inventory.triage import OPEN_STATUSES
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
@@ -240,6 +241,9 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     is_manual = finding.tool_id == MANUAL_TOOL
     facts = {
         "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
+        **describe_projects(
+            await list_finding_projects(context.access.conn, context.access.workspace_id, finding.id)
+        ),
         "Also on": _other_hosts(finding),
         "Affected addresses": [Link(each, with_query("/findings", host=each)) for each in finding.addresses],
         "Service": finding.service_id

@@ -9,7 +9,7 @@ import pydantic
 from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
-from api.console.formatting import as_text, humanize
+from api.console.formatting import as_text, humanize, with_query
 from api.console.forms import Done, Field, Form, scope_fields, validate
 from api.console.pages.audit import subject_link
 from api.console.pages.keys import show_secret
@@ -17,6 +17,7 @@ from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.integrations import routes as rest
 from api.integrations.schemas import Integration, IntegrationName, IntegrationPatch, NewIntegration
+from api.projects.schemas import ProjectName
 from api.schemas import EventFilterParams, ReasonRequest, RequestModel, ScopeParams
 from runlane.alerts.integrations.model import (
     IntegrationKind,
@@ -69,6 +70,7 @@ _SETTINGS: Final = {
 
 class KindForm(RequestModel):
     kind: IntegrationKind = IntegrationKind.SLACK
+    project: ProjectName | None = None
 
 
 class EventsForm(EventFilterParams):
@@ -130,19 +132,21 @@ def _preset_field(kind: IntegrationKind, help_text: str = "") -> Field:
     return Field("preset", "What to send", help_text, choices={name: presets[name].label for name in presets})
 
 
+CHANNEL_COLUMNS: Final = (
+    Column("Status", _status, "s"),
+    Column("Integration", lambda row: Link(row.name, f"/integrations/{row.id}"), sort="name"),
+    Column("Kind", lambda row: _kind_label(row.kind), "s"),
+    Column("Events", _describe_events),
+    Column("Last delivery", "delivered_at", "s"),
+)
+
+
 @page("/integrations", Scope.INTEGRATIONS_READ, "Integrations")
 async def list_integrations(context: Context) -> View:
     found = await rest.list_integrations(context.access, context.query(PageQuery))
-    columns = [
-        Column("Status", _status, "s"),
-        Column("Integration", lambda row: Link(row.name, f"/integrations/{row.id}"), sort="name"),
-        Column("Kind", lambda row: _kind_label(row.kind), "s"),
-        Column("Events", _describe_events),
-        Column("Last delivery", "delivered_at", "s"),
-    ]
     table = Table(
         found.items,
-        columns,
+        CHANNEL_COLUMNS,
         empty="No integrations yet. Send findings to chat, email, a tracker or a webhook.",
     )
     return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
@@ -227,10 +231,15 @@ async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
 @action("/integrations/new", Scope.INTEGRATIONS_WRITE, "Add integration", "primary")
 async def choose_kind(_context: Context) -> Form:
     async def submit(body: KindForm) -> Done:
-        return Done("", f"/integrations/new/{body.kind}")
+        return Done("", with_query(f"/integrations/new/{body.kind}", project=body.project))
 
     kind = Field("kind", choices={kind: _kind_label(kind) for kind in _SETTINGS})
-    return Form("Choose where to send events. Its settings come next.", submit, model=KindForm, fields=[kind])
+    return Form(
+        "Choose where to send events. Its settings come next.",
+        submit,
+        model=KindForm,
+        fields=[kind, Field("project", kind="hidden")],
+    )
 
 
 @action("/integrations/new/{kind}", Scope.INTEGRATIONS_WRITE, "Add integration")

@@ -39,6 +39,7 @@ from api.console.pages.ownership import describe_ownership
 from api.console.pages.rescans import rescan_outcome
 from api.console.pages.scope import load_networks
 from api.console.pages.targets import link_targets
+from api.console.project_facts import describe_projects
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import (
@@ -57,6 +58,7 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory import counts, queries, surface
 from runlane.inventory.locations import MAX_LISTED
+from runlane.inventory.projects.service import list_host_projects
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
@@ -313,6 +315,9 @@ async def show_host(context: Context, host_id: UUID) -> View:
         "Addresses": link_addresses(addresses[host_id]),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
+        **describe_projects(
+            await list_host_projects(context.access.conn, context.access.workspace_id, host_id)
+        ),
         "First seen": host.first_seen,
         "Last seen": host.last_seen,
         "Gone since": host.gone_at,

@@ -1,6 +1,7 @@
 """The web console's home page: totals, trends and problems that need attention."""
 
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -67,9 +68,7 @@ async def show_overview(context: Context) -> View:
         summary = await get_workspace_summary(context.access)
         if summary.targets:
             new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
-            overdue = await _load_findings(
-                context, "Overdue findings", "No finding that has a due date is past it.", overdue="true"
-            )
+            overdue = await _load_overdue(context)
             blocks += [
                 summarize(summary),
                 *await load_recent_progress(context),
@@ -120,6 +119,18 @@ async def _load_findings(context: Context, title: str, empty: str, **filters: st
     found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": _ROWS}))
     more = Link(f"All {title.lower()}", with_query("/findings", **filters))
     return Table(found.items, _FINDING_COLUMNS, title=title, empty=empty, more=more)
+
+
+async def _load_overdue(context: Context) -> Table:
+    table = await _load_findings(context, "Overdue findings", "Nothing is past its due date.", overdue="true")
+    undated = (await count_findings(context.access, validate(FindingFilters, {"undated": True}))).total
+    if not undated:
+        return table
+    note = (
+        f"No due date is set for {plural(undated, 'open finding')}. Projects set one from their days to fix."
+    )
+    more = table.more if table.rows else Link("Findings without a due date", "/findings?undated=true")
+    return replace(table, note=note, empty="None of those that have a due date.", more=more)
 
 
 async def _load_new_surface(context: Context) -> Row:

@@ -1,4 +1,4 @@
-"""Console pages for projects, which select the hosts of one team or product."""
+"""Console pages for projects, which are one team's hosts with their owner, deadlines and channels."""
 
 from typing import Annotated, Final
 from uuid import UUID
@@ -6,19 +6,26 @@ from uuid import UUID
 import pydantic
 from fastapi import Response
 
-from api.console.components import Column, Facts, Link, Pager, Table, View
-from api.console.formatting import plural
+from api.console.components import SEVERITIES, Block, Column, Facts, Link, Notice, Pager, Row, Table, View
+from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
+from api.console.pages.integrations import CHANNEL_COLUMNS
 from api.console.pages.inventory import load_host_columns
+from api.console.pages.schedules import SCHEDULE_COLUMNS
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
+from api.integrations.routes import list_integrations
 from api.inventory.routes import list_hosts
 from api.inventory.schemas import InventoryQuery
 from api.projects import routes as rest
-from api.projects.schemas import NewProject, ProjectDetail, ProjectName, ProjectPatch
+from api.projects.schemas import Days, NewProject, Owner, Project, ProjectDetail, ProjectName, ProjectPatch
+from api.schedules.routes import get_schedule
 from api.schemas import ReasonRequest, ShortValue
+from runlane.alerts.integrations.model import IntegrationKind
+from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.members import list_members
 
 _Values = Annotated[list[ShortValue], pydantic.Field(default_factory=list, max_length=MAX_RULES)]
 _RULES: Final = {
@@ -32,6 +39,11 @@ _RULES: Final = {
 }
 """The label and help text of each kind of rule."""
 _TEXT: Final = "A host belongs to the project if it matches any value. Separate values with commas."
+_NOBODY: Final = "none"
+_SUGGESTED_DAYS: Final = {"critical": 7, "high": 30, "medium": 90, "low": 180}
+_NO_EMAIL: Final = (
+    "Members get assignments and reminders only in their inbox. Add an email integration to mail them."
+)
 
 
 class ProjectForm(Versioned):
@@ -44,12 +56,99 @@ class ProjectForm(Versioned):
     technology: _Values
     severity: _Values
     target: _Values
+    owner: Owner = _NOBODY
+    days_critical: Days | None = None
+    days_high: Days | None = None
+    days_medium: Days | None = None
+    days_low: Days | None = None
+    days_info: Days | None = None
+    weekly_summary: bool = False
 
     def to_request(self) -> dict[str, object]:
         rules = [MembershipRule(kind, value) for kind in RuleKind for value in getattr(self, kind)]
         if errors := {str(rule.kind): text for rule in rules for text in parse_rules([rule])[1].values()}:
             raise invalid_fields(errors)
-        return {"name": self.name, "rules": [{"kind": rule.kind, "value": rule.value} for rule in rules]}
+        days = {severity: getattr(self, f"days_{severity}") for severity in SEVERITIES}
+        return {
+            "name": self.name,
+            "rules": [{"kind": rule.kind, "value": rule.value} for rule in rules],
+            "owner": None if self.owner == _NOBODY else self.owner,
+            "days_to_fix": {severity: count for severity, count in days.items() if count is not None},
+            "weekly_summary": self.weekly_summary,
+        }
+
+
+async def _load_setting_fields(context: Context, project: Project | None = None) -> list[Field]:
+    members = await list_members(context.access.conn, context.access.workspace_id)
+    owners = {_NOBODY: "Nobody", **{each.subject: each.subject for each in members}}
+    days = project.days_to_fix if project else _SUGGESTED_DAYS
+    return [
+        Field(
+            "owner",
+            help="Open findings are assigned to this member.",
+            choices=owners,
+            default=project and project.owner,
+        ),
+        *(Field(f"days_{each}", f"Days to fix: {each}", default=days.get(each)) for each in SEVERITIES),
+        Field(
+            "weekly_summary",
+            help="Sent on Mondays to the owner and the project's channels.",
+            default=project and project.weekly_summary,
+        ),
+    ]
+
+
+def _describe_days(project: Project) -> str:
+    days = project.days_to_fix
+    return ", ".join(f"{humanize(each)} {days[each]}" for each in SEVERITIES if each in days) or "Not set"
+
+
+async def _load_hosts(context: Context, title: str, empty: str, **filters: str) -> Table | None:
+    if not context.can(Scope.INVENTORY_READ):
+        return None
+    found = await list_hosts(context.access, validate(InventoryQuery, {**filters, "limit": 20}))
+    more = Link(f"All {title.lower()}", with_query("/inventory", **filters))
+    return Table(
+        found.items, await load_host_columns(context, found.items), title=title, empty=empty, more=more
+    )
+
+
+async def _load_links(context: Context, project: ProjectDetail) -> list[Block]:
+    """Return the sections for the schedules and channels, as far as the member may see them."""
+    access, blocks = context.access, list[Block]()
+    name = project.id if "," in project.name else project.name  # A form would split it.
+    if project.schedules is not None:
+        schedules = [await get_schedule(access, each.id, Response()) for each in project.schedules]
+        add = with_query("/schedules/new", project=name)
+        empty = "No schedule names this project."
+        blocks.append(
+            Table(
+                schedules,
+                SCHEDULE_COLUMNS,
+                title="Schedules",
+                empty=empty,
+                buttons=[add],
+                more=Link("All schedules", "/schedules"),
+                has_export=False,
+            )
+        )
+    if project.channels is not None:
+        found = (await list_integrations(access, validate(PageQuery, {"limit": MAX_LIMIT}))).items
+        channels = [each for each in found if each.id in {link.id for link in project.channels}]
+        has_email = any(each.kind is IntegrationKind.EMAIL and each.status == "active" for each in found)
+        blocks.append(
+            Table(
+                channels,
+                CHANNEL_COLUMNS,
+                title="Channels",
+                empty="No chat, email or tracker is limited to this project.",
+                more=Link("All integrations", "/integrations"),
+                note="" if has_email else _NO_EMAIL,
+                buttons=[with_query("/integrations/new", project=name)],
+                has_export=False,
+            )
+        )
+    return blocks
 
 
 def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
@@ -61,36 +160,39 @@ async def list_projects(context: Context) -> View:
     found = await rest.list_projects(context.access, context.query(PageQuery))
     columns = [
         Column("Project", lambda project: Link(project.name, f"/projects/{project.id}"), sort="name"),
-        Column("Created by", "created_by"),
+        Column("Owner", lambda project: project.owner or "Nobody"),
+        Column("Days to fix", _describe_days),
         Column("Created", "created_at", "s", sort="created_at"),
     ]
-    empty = "No projects yet. A project selects the hosts of one team or product for a report."
+    empty = "No projects yet. A project gives one team's findings an owner and a due date."
     table = Table(
         found.items, columns, empty=empty, actions=lambda project: [f"/findings?project={project.id}"]
     )
-    return View("Projects", [table, Pager(found.next)], actions=["/projects/new"])
+    unowned = await _load_hosts(
+        context, "Unowned hosts", "No known host is outside a project.", unowned="true"
+    )
+    return View("Projects", [table, Pager(found.next), unowned], actions=["/projects/new"])
 
 
 @page("/projects/{project_id:uuid}", Scope.TARGETS_READ)
 async def show_project(context: Context, project_id: UUID) -> View:
-    project, hosts = await rest.get_project(context.access, project_id, Response()), None
+    project = await rest.get_project(context.access, project_id, Response())
     rules = {_RULES[kind][0]: values for kind, values in _get_rules(project).items()}
-    if context.can(Scope.INVENTORY_READ):
-        found = await list_hosts(
-            context.access, validate(InventoryQuery, {"project": str(project_id), "limit": 20})
-        )
-        hosts = Table(
-            found.items,
-            await load_host_columns(context, found.items),
-            title="Hosts",
-            empty="No hosts yet. Matching ones are added in the background.",
-            more=Link("All hosts", f"/inventory?project={project_id}"),
-        )
+    settings = {
+        "Owner": project.owner or "Nobody",
+        "Days to fix": _describe_days(project),
+        "Weekly summary": "On Mondays" if project.weekly_summary else "Off",
+    }
+    empty = "No hosts yet. Matching ones are added in the background."
+    blocks = [
+        None if project.owner else Notice("This project has no owner, so it assigns no findings.", "warn"),
+        Row([Facts(settings, "Responsibility"), Facts(rules, "Rules")]),
+        *await _load_links(context, project),
+        await _load_hosts(context, "Hosts", empty, project=str(project_id)),
+    ]
     actions = [f"/projects/{project_id}/{verb}" for verb in ("delete", "edit")]
     actions += [f"{path}?project={project_id}" for path in ("/report", "/findings")]
-    return View(
-        project.name, [Facts(rules, "Rules"), hosts], badges=[plural(project.hosts, "host")], actions=actions
-    )
+    return View(project.name, blocks, badges=[plural(project.hosts, "host")], actions=actions)
 
 
 @action("/projects/new", Scope.TARGETS_WRITE, "Create project", "primary")
@@ -102,7 +204,9 @@ async def create_project(context: Context) -> Form:
         return Done("Project created.", f"/projects/{project.id}")
 
     rules = [Field(kind, *texts) for kind, texts in _RULES.items() if kind is not RuleKind.TARGET]
-    return Form(_TEXT, submit, model=ProjectForm, fields=[Field("name"), *rules])
+    return Form(
+        _TEXT, submit, model=ProjectForm, fields=[Field("name"), *rules, *await _load_setting_fields(context)]
+    )
 
 
 @action("/projects/{project_id:uuid}/edit", Scope.TARGETS_WRITE, "Edit")
@@ -115,6 +219,7 @@ async def edit_project(context: Context, project_id: UUID) -> Form:
 
     fields = [Field("version", kind="hidden", default=project.version), Field("name", default=project.name)]
     fields += [Field(kind, *_RULES[kind], default=values) for kind, values in _get_rules(project).items()]
+    fields += await _load_setting_fields(context, project)
     return Form(_TEXT, submit, "Project saved.", model=ProjectForm, fields=fields, button="Save")
 
 

@@ -77,16 +77,18 @@ def _timing(schedule: Schedule) -> object:
     return f"Every {duration(spec.every_s)}" if spec.every_s else Mono(f"{spec.cron} ({spec.time_zone})")
 
 
+SCHEDULE_COLUMNS: Final = (
+    Column("Status", _status, "s"),
+    Column("Schedule", lambda schedule: Link(schedule.name, f"/schedules/{schedule.id}"), sort="name"),
+    Column("Timing", _timing),
+    Column("Next run", lambda schedule: schedule.next_firings[:1], "s"),
+)
+
+
 @page("/schedules", Scope.RUNS_READ, "Schedules")
 async def list_schedules(context: Context) -> View:
     found = await rest.list_schedules(context.access, context.query(PageQuery))
-    columns = [
-        Column("Status", _status, "s"),
-        Column("Schedule", lambda schedule: Link(schedule.name, f"/schedules/{schedule.id}"), sort="name"),
-        Column("Timing", _timing),
-        Column("Next run", lambda schedule: schedule.next_firings[:1], "s"),
-    ]
-    table = Table(found.items, columns, empty="No schedules yet. Create one to scan regularly.")
+    table = Table(found.items, SCHEDULE_COLUMNS, empty="No schedules yet. Create one to scan regularly.")
     return View("Schedules", [table, Pager(found.next)], actions=["/schedules/new"])
 
 

@@ -31,7 +31,7 @@ _DECISION: Final = (
     ),
 )
 _REASON: Final = Field("reason", help="Required for a status or severity.")
-_COMMENT: Final = Field("comment", kind="textarea")
+_COMMENT: Final = Field("comment", help="Write @name to notify a member.", kind="textarea")
 
 
 class TriageForm(RequestModel):

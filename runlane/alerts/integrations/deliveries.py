@@ -10,6 +10,8 @@ schedules its own next start before it ends. It holds the row lock while doing s
 new delivery.
 """
 
+import re
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -21,6 +23,7 @@ from sqlalchemy import select, update
 
 from runlane.alerts.integrations.model import (
     CHAT_KINDS,
+    EMAIL_ADDRESS,
     FOLLOW_UP_EVENTS,
     TICKET_KINDS,
     DeliveryState,
@@ -30,7 +33,10 @@ from runlane.alerts.integrations.model import (
 )
 from runlane.alerts.messages.model import DigestEntry
 from runlane.alerts.messages.service import load_entries, merge_entries_sql
-from runlane.bridge.events import BusEvent
+from runlane.alerts.notifications.model import get_personal_inbox, select_recipients
+from runlane.alerts.notifications.project_limits import limit_events
+from runlane.alerts.notifications.rules import load_audiences
+from runlane.bridge.events import EVENT_CATALOG, BusEvent
 from runlane.bridge.events.digests import (
     ANNOUNCEMENTS,
     DIGEST_WINDOW,
@@ -44,8 +50,8 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
-from runlane.db.tables import deliveries, integrations, tickets
-from runlane.inventory.event_filters import select_events
+from runlane.db.tables import deliveries, integrations, members, tickets
+from runlane.inventory.event_filters import locate_events, select_events
 from runlane_sdk.event_filter import EventFilter
 
 OVERDUE_AFTER: Final = timedelta(minutes=1)
@@ -64,13 +70,20 @@ DISABLED_REASON: Final = "The integration was disabled."
 
 
 class OutboundEvent:
-    """An event to send to integrations. `is_bulk` is true if one user action caused many such events."""
+    """An event to send to integrations. `is_bulk` is true if one user action caused many such events.
 
-    def __init__(self, event: BusEvent) -> None:
+    With a `recipient`, it is the email to the member whom the event is for. That has an ID of its own,
+    because the same integration may also send the event to its configured addresses.
+    """
+
+    def __init__(self, event: BusEvent, recipient: str | None = None) -> None:
         envelope = self.envelope = event.envelope
-        self._event = event
+        self.event = event
+        self.recipient = recipient
         self.workspace_id = envelope.workspace_id
-        self.event_id = envelope.id
+        self.event_id = (
+            names.event_id(envelope.type, recipient, str(envelope.id)) if recipient else envelope.id
+        )
         self.type = envelope.type
         self.subject = envelope.subject
         self.sequence = event.sequence
@@ -80,15 +93,18 @@ class OutboundEvent:
         self.is_bulk = "cause" in envelope.attributes
 
     @cached_property
-    def run_id(self) -> UUID | None:
+    def group_id(self) -> UUID | None:
+        """The run or the recipient that the events of a digest have in common."""
         try:
-            return UUID(str(self.envelope.data["run_id"]))
+            return UUID(str(self.envelope.data["member_id" if self.recipient else "run_id"]))
         except (KeyError, ValueError):
             return None
 
     @cached_property
     def body(self) -> str:
-        return encode_json(outbound_body(self._event))
+        return encode_json(
+            outbound_body(self.event) | ({"recipient": self.recipient} if self.recipient else {})
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +238,8 @@ async def select_for_integration(
     """Return those of a workspace's events that an integration receives, in order.
 
     A tracker that was told of a finding also receives the events that close or reopen its ticket, whatever
-    its filter says: the finding's severity, its host's project or the filter may have changed since.
+    its filter says: the finding's severity, its host's project or the filter may have changed since. A chat
+    whose scope names a project also receives its weekly summary.
     """
     kind, event_filter = integration.kind, integration.filter
     receivable = [each for each in events if can_receive(kind, event_filter.types, each.type)]
@@ -234,6 +251,9 @@ async def select_for_integration(
         stored = statement.where(query.any_of(tickets.c.subject, (each.subject for each in later)))
         opened = {*await query.fetch_values(conn, stored), *_list_announced(selected)}
         selected.update(each for each in later if each.subject in opened)
+    if kind in CHAT_KINDS:
+        summaries = (each for each in events if each.type == EVENT_CATALOG.project.summarized.name)
+        selected.update(each for each in summaries if each.data["project_id"] in event_filter.scope.projects)
     return [each for each in events if each in selected]
 
 
@@ -250,16 +270,51 @@ def _list_announced(events: Collection[EventFacts]) -> list[str]:
 async def _lock_subscribers(
     conn: Connection, events: Sequence[OutboundEvent]
 ) -> dict[OutboundEvent, list[Subscriber]]:
-    """Return the integrations that receive each event. Events that none receives are omitted."""
+    """Return the integrations that receive each event. Events that none receives are omitted.
+
+    The result also has the emails to members.
+    """
     workspace_ids = list({event.workspace_id for event in events})
     found: dict[EventFacts, list[Subscriber]] = {}
-    for each in await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids):
+    subscribers = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
+    for each in subscribers:
         own = [e.facts for e in events if e.workspace_id == each.workspace_id and each.created_at <= e.time]
         selected = await select_for_integration(conn, each, own)
         await record_tickets(conn, each, selected)
         for facts in selected:
             found.setdefault(facts, []).append(each)
-    return {event: found[event.facts] for event in events if event.facts in found}
+    matches = {event: found[event.facts] for event in events if event.facts in found}
+    return matches | await _route_to_members(conn, subscribers, events)
+
+
+async def _route_to_members(
+    conn: Connection, subscribers: Sequence[Subscriber], events: Sequence[OutboundEvent]
+) -> dict[OutboundEvent, list[Subscriber]]:
+    """Return an email for each personal event that reaches its member's inbox, and the integration for it.
+
+    That is the oldest active email integration whose scope has the event, whatever its types and severity.
+    """
+    unsent = {event.facts: event for event in events if get_personal_inbox(event.facts)}
+    emails: dict[OutboundEvent, list[Subscriber]] = {}
+    for each in subscribers:
+        if not (unsent and each.kind is IntegrationKind.EMAIL and each.status == "active"):
+            continue
+        own = await select_events(conn, each.workspace_id, EventFilter(scope=each.filter.scope), unsent)
+        audience = (await load_audiences(conn, [each.workspace_id]))[each.workspace_id]
+        await locate_events(conn, each.workspace_id, audience.filters, own)
+        statement = select(members.c.id, members.c.subject).filter_by(workspace_id=each.workspace_id)
+        by_inbox: dict[str | None, list[BusEvent]] = defaultdict(list)
+        for facts in own:
+            event, inbox = unsent.pop(facts).event, get_personal_inbox(facts)
+            if inbox in select_recipients(facts, audience):
+                by_inbox[inbox].append(event)
+        for member_id, name in await query.fetch_records(conn, statement):
+            inbox = names.member_subject(member_id)
+            if (wanted := by_inbox[inbox]) and re.fullmatch(EMAIL_ADDRESS, name):
+                if inbox in audience.limits:
+                    wanted = await limit_events(conn, each.workspace_id, audience.limits[inbox], wanted)
+                emails |= {OutboundEvent(event, name): [each] for event in wanted}
+    return emails
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
@@ -289,7 +344,7 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
             pair = (subscriber.id, event.event_id)
             if (started_at := windows.get(pair)) and pair not in existing:
                 # The version keeps new events out of a digest that was skipped by disabling.
-                key = f"{event.type}/{event.run_id}/{started_at.isoformat()}/{subscriber.version}"
+                key = f"{event.type}/{event.group_id}/{started_at.isoformat()}/{subscriber.version}"
                 empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
                 digests.setdefault((subscriber.id, key), empty).events.append(event)
     entries = await load_entries(conn, [[e.envelope for e in each.events] for each in digests.values()])
@@ -426,7 +481,7 @@ async def _assign_digest_windows(
     for event, subscribers in matches.items():
         for each in subscribers:
             if each.kind in CHAT_KINDS and not is_always_individual(event.type, event.envelope.data):
-                groups.setdefault((event.workspace_id, each.id, event.type, event.run_id), []).append(event)
+                groups.setdefault((event.workspace_id, each.id, event.type, event.group_id), []).append(event)
     if not groups:
         return {}
     sizes = [len(group) for group in groups.values()]

@@ -63,6 +63,8 @@ TICKET_KINDS: Final = frozenset(
 CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind.WEBHOOK}
 """Chats and email. Only these receive a burst of events as a digest."""
 
+EMAIL_ADDRESS: Final = r"^[A-Za-z0-9.'+_-]+@[A-Za-z0-9.-]+$"
+
 TRIAGED: Final = "vulnerability.status.updated"
 CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
 FOLLOW_UP_EVENTS: Final = (*CLOSING_EVENTS, "vulnerability.reopened")

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from string import Formatter
 from typing import Final
+from urllib.parse import urlencode
 from uuid import UUID
 
 from typing_extensions import TypedDict
@@ -39,6 +40,10 @@ TITLES: Final = {
     "vulnerability.closed": "Closed, no fix verified: {finding} on {endpoint}",
     "vulnerability.status.updated": "Marked as {after}: {finding} on {endpoint}",
     "vulnerability.bulk_updated": "{vulnerabilities} findings triaged at once",
+    "vulnerability.assigned": "Assigned to {assignee}: {finding} on {endpoint}",
+    "vulnerability.mentioned": "{mentioned_by} mentioned {member}: {finding} on {endpoint}",
+    "vulnerability.due_soon": "Due soon: {finding} on {endpoint}",
+    "vulnerability.overdue": "Overdue: {finding} on {endpoint}",
     "vulnerability": "Finding {verb}: {finding} on {endpoint}",
     "asset.discovered": "New host {value}",
     "asset.stale": "No recent run has confirmed the results for {value}",
@@ -72,6 +77,7 @@ TITLES: Final = {
     "project.assets": "Project {name}: {assets} hosts {verb}",
     "project.trigger": "New hosts in project {name} triggered a run",
     "project.run": "Scan of project {name} {verb}",
+    "project.summarized": "Weekly summary of {name}: {open_findings} open, {overdue_findings} overdue",
     "project": "Project {name} {verb}",
     "application.emitted": "An application reported {name}",
     "work_item": "Work item {kind} {verb}",
@@ -94,6 +100,12 @@ _FACTS: Final = {
     "changes": "Changes",
     "change": "Change",
     "comment": "Comment",
+    "assignee": "Assignee",
+    "due_on": "Due date",
+    "urgent_findings": "High or critical",
+    "undated_findings": "Without a due date",
+    "new_findings": "New in the last 7 days",
+    "fixed_findings": "Resolved in the last 7 days",
     "after": "Status",
     "reason": "Reason",
     "next_step": "Next step",
@@ -213,7 +225,8 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
     words |= {name: sanitize_text(text, MAX_TITLE_VALUE) for name, text in texts.items()}
     verb = event.type.rpartition(".")[2].replace("_", " ")
     words |= {"type": event.type, "verb": verb, "severity": severity.capitalize()}
-    in_title = {text for name, text in texts.items() if name in used}
+    # Counts can be equal by chance.
+    in_title = {text for name, text in texts.items() if name in used and not name.endswith("_findings")}
     facts = [(label, texts[name]) for name, label in _FACTS.items() if name in texts]
     facts = [fact for fact in facts if fact[1] not in in_title][:MAX_FACTS]
     if event.count > 1 and event.entries:
@@ -251,6 +264,8 @@ def get_event_path(event: EventSummary) -> str:
     path, run_id = get_subject_path(event.subject), event.data.get("run_id")
     if event.count == 1 and path and not event.type.endswith((".deleted", ".disconnected", ".rejected")):
         return path
+    if assignee := event.data.get("assignee"):
+        return f"/findings?{urlencode({'assignee': assignee})}"
     if event.type.startswith("vulnerability."):
         return f"/runs/{run_id}/changes?kind=finding" if run_id else "/findings"
     return f"/runs/{run_id}" if run_id else "/" + path[1:].partition("/")[0]

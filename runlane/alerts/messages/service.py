@@ -70,7 +70,11 @@ async def describe_events(
                 found.update(by_key.get(key, {}))
     messages = []
     for event, found in zip(events, details, strict=True):
-        omitted = () if has_advice and event.type in (*ANNOUNCEMENTS, TICKET_REQUESTED) else _ADVICE
+        omitted: tuple[str, ...] = (
+            () if has_advice and event.type in (*ANNOUNCEMENTS, TICKET_REQUESTED) else _ADVICE
+        )
+        if event.data.get("member_id"):  # The member may be limited to some of the finding's hosts.
+            omitted = (*omitted, "hosts", "addresses", "url")
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}

@@ -1,7 +1,8 @@
 """Routing of events to notification recipients. This module does no I/O.
 
 Rules select recipients, and mutes suppress notifications for a while. Unless a workspace defines a rule named
-`default`, all recipients are notified of events of medium severity or higher.
+`default`, all recipients are notified of events of medium severity or higher. Personal events go to the
+member whom they name instead.
 """
 
 from collections import Counter
@@ -19,10 +20,24 @@ from runlane.bridge.events.digests import (
     severities_from,
 )
 from runlane.bridge.events.filters import EventFacts, matches, matches_types
+from runlane.core import names
 from runlane_sdk.event_filter import EventFilter
 
 DEFAULT_RULE: Final = "default"
 DEFAULT_MIN_SEVERITY: Final = "medium"
+
+PERSONAL_TYPES: Final = frozenset(
+    leaf.name
+    for leaf in (
+        EVENT_CATALOG.vulnerability.assigned,
+        EVENT_CATALOG.vulnerability.mentioned,
+        EVENT_CATALOG.vulnerability.updated,
+        EVENT_CATALOG.vulnerability.due_soon,
+        EVENT_CATALOG.vulnerability.overdue,
+        EVENT_CATALOG.project.summarized,
+    )
+)
+"""The events for the member in their `member_id`. Others get them only by a rule that names the type."""
 
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""
@@ -111,16 +126,27 @@ def is_own_dead_letter(event: BusEvent) -> bool:
     return envelope.type.startswith("dead_letter.") and envelope.data.get("lane") == Lane.NOTIFICATIONS
 
 
+def get_personal_inbox(facts: EventFacts) -> str | None:
+    """Return the inbox of the member whom a personal event is for, if any."""
+    member_id = facts.type in PERSONAL_TYPES and facts.data.get("member_id")
+    return names.member_subject(str(member_id)) if member_id else None
+
+
 def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
     """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
     muted_rules = {mute.rule for mute in audience.mutes if matches(mute.filter, facts)}
     if None in muted_rules:
         return frozenset()
     is_approval = facts.type == EVENT_CATALOG.workflow.approval.requested.name
-    recipients: set[str] = set()
+    is_personal = facts.type in PERSONAL_TYPES
+    recipients = {inbox} if (inbox := get_personal_inbox(facts)) else set()
     for rule in audience.rules:
+        if is_personal and facts.type not in rule.filter.types:
+            continue
         if rule.enabled and rule.name not in muted_rules and matches(rule.filter, facts):
             recipients |= set(rule.recipients) or (audience.approvers if is_approval else audience.eligible)
+    if is_personal and facts.actor_id:
+        recipients.discard(names.member_subject(facts.actor_id))
     selected = audience.eligible & recipients
     personal = selected.intersection(audience.preferences)
     return selected - {inbox for inbox in personal if not audience.preferences[inbox].accepts(facts)}

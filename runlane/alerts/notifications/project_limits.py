@@ -12,7 +12,7 @@ from runlane.inventory.event_filters import select_events
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.scope import Scope
 
-_TYPES: Final = ("asset.*", "vulnerability.*")
+_TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
 """Events about runs, jobs and targets can name the hosts of other projects."""
 
 _HOSTS: Final = """

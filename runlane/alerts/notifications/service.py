@@ -22,6 +22,7 @@ from runlane.alerts.notifications.model import (
     DIGEST_IDLE,
     MAX_DIGEST_AGE,
     MAX_DIGEST_IDS,
+    PERSONAL_TYPES,
     Audience,
     count_within_row_limit,
     digest_key,
@@ -240,8 +241,8 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
 async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
     """Return the events that might cause a notification, as a quick check before the rules are evaluated.
 
-    An event is kept if it is severe enough for the built-in default rule. It is also kept if its workspace
-    has a custom rule that was created before the event.
+    An event is kept if it is personal, or severe enough for the built-in default rule. It is also kept if its
+    workspace has a custom rule that was created before the event.
     """
     since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
     default_severities = severities_from(Severity(DEFAULT_MIN_SEVERITY))
@@ -249,6 +250,7 @@ async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> lis
         event
         for event in events
         if get_severity(event.envelope.type, event.envelope.data) in default_severities
+        or event.envelope.type in PERSONAL_TYPES
         or ((start := since.get(event.envelope.workspace_id)) and event.time >= start)
     ]
 

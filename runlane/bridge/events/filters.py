@@ -55,12 +55,12 @@ class EventFacts:
     subject: str = ""
     data: Mapping[str, object] = field(default_factory=dict)
     scopes: list[Scope] = field(default_factory=list)
+    actor_id: str | None = None
 
     @classmethod
     def of(cls, event: Envelope) -> Self:
-        return cls(
-            event.workspace_id, event.type, get_severity(event.type, event.data), event.subject, event.data
-        )
+        severity, actor_id = get_severity(event.type, event.data), event.attributes.get("actorid")
+        return cls(event.workspace_id, event.type, severity, event.subject, event.data, actor_id=actor_id)
 
     @property
     def references(self) -> list[tuple[str, str]]:

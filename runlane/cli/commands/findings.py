@@ -53,6 +53,7 @@ _FILTERS: Final[dict[str, object]] = {
     "assignee": Annotated[str | None, typer.Option(help="Filter by a member's email address, or none.")],
     "since": Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
     "overdue": Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
+    "undated": Annotated[bool | None, typer.Option("--undated", help="Only findings without a due date.")],
     "exploited": Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
     "kind": Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
     "verdict": Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],

@@ -252,12 +252,17 @@ def _command(resource: _List) -> Callable[..., None]:
         title: Title = None,
         search: Search = None,
         mark: Mark = None,
+        unowned: Annotated[
+            bool, typer.Option("--unowned", help="Only hosts that are in no project.")
+        ] = False,
         limit: Limit = 50,
         sort: Sort = None,
         as_json: JsonFlag = False,
     ) -> None:
         query = scope_query(scope) | {"port": [str(each) for each in port or ()]}
         texts = without_none(product=product, technology=technology, title=title, search=search, mark=mark)
+        if unowned:
+            texts["unowned"] = "true"
         if run is not None:
             with open_client() as client:
                 texts["run"] = client.resolve("/v1/runs", run)

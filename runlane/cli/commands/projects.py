@@ -17,13 +17,13 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Organize hosts into projects by rules.")
+app = typer.Typer(no_args_is_help=True, help="Give each team its hosts, an owner and days to fix.")
 
 PATH: Final = "/v1/projects"
 COLUMNS = (
     Column("ID", "id", full_id=True),
-    Column("NAME", "name"), Column("VERSION", "version"), Column("BY", "created_by"),
-    Column("CREATED", "created_at"),
+    Column("NAME", "name"), Column("OWNER", "owner"), Column("VERSION", "version"),
+    Column("BY", "created_by"), Column("CREATED", "created_at"),
 )  # fmt: skip
 HOST_COLUMNS = (
     Column("ID", "id"), Column("HOST", "value"), Column("TARGET", "target_id"), Column("SINCE", "since"),
@@ -38,12 +38,30 @@ Rules = Annotated[
         help="Repeatable; KIND: domain, cidr, target, group, tag, port, technology, severity.",
     ),
 ]
+Owner = Annotated[str | None, typer.Option("--owner", help="The member who gets its findings, or none.")]
+Days = Annotated[
+    str | None,
+    typer.Option("--days-to-fix", metavar="SEVERITY=DAYS,...", help="Such as critical=7,high=30, or none."),
+]
+Summary = Annotated[
+    bool | None,
+    typer.Option(
+        "--weekly-summary/--no-weekly-summary", help="Report to its owner and channels each Monday."
+    ),
+]
 
 
 @app.command("create")
-def create(name: str, rule: Rules = None, as_json: JsonFlag = False) -> None:
+def create(
+    name: str,
+    rule: Rules = None,
+    owner: Owner = None,
+    days: Days = None,
+    summary: Summary = None,
+    as_json: JsonFlag = False,
+) -> None:
     """Create a project: a set of hosts selected by rules. Matching hosts are added in the background."""
-    body: Json = {"name": name, "rules": _rules(rule)}
+    body: Json = {"name": name, "rules": _rules(rule), **_settings(owner, days, summary)}
     with open_client() as client:
         created = client.post(PATH, body)
     print_created(created, created["id"], f"Created project {name}.", as_json=as_json)
@@ -57,15 +75,22 @@ def list_projects(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = Fals
 
 @app.command("show")
 def show(project: ProjectName, as_json: JsonFlag = False) -> None:
-    """Show a project with its rules and host count."""
+    """Show a project with its rules, settings, host count, schedules and channels."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve_name(PATH, project)}")
     if as_json:
         print_json(found)
     else:
         rules = ", ".join(f"{rule['kind']}={rule['value']}" for rule in get_field(found, "rules", list[Json]))
-        fields = [(key.upper(), found[key]) for key in ("id", "name", "version", "hosts")]
-        print_fields([*fields, ("RULES", rules)])
+        fields = [(key.upper(), found[key]) for key in ("id", "name", "version", "hosts", "owner")]
+        days = ", ".join(f"{name}={count}" for name, count in get_field(found, "days_to_fix", Json).items())
+        fields += [("RULES", rules), ("DAYS TO FIX", days), ("WEEKLY SUMMARY", found["weekly_summary"])]
+        for key in ("schedules", "channels"):
+            if found[key] is not None:
+                fields.append(
+                    (key.upper(), ", ".join(str(each["name"]) for each in get_field(found, key, list[Json])))
+                )
+        print_fields(fields)
 
 
 @app.command("hosts")
@@ -81,10 +106,15 @@ def update(
     project: ProjectName,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     rule: Rules = None,
+    owner: Owner = None,
+    days: Days = None,
+    summary: Summary = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Rename a project or replace its rules. Membership is updated in the background."""
-    changes: Json = {"name": name} if name else {}
+    """Change a project. Rules and days to fix are replaced. Hosts and findings follow in the background."""
+    changes = _settings(owner, days, summary)
+    if name:
+        changes["name"] = name
     if rule:
         changes["rules"] = _rules(rule)
     with open_client() as client:
@@ -98,6 +128,18 @@ def delete(project: ProjectName, reason: Reason = None, as_json: JsonFlag = Fals
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve_name(PATH, project)}", reason)
     print_result(result, f"Deleted project {result['name']}.", as_json=as_json)
+
+
+def _settings(owner: str | None, days: str | None, summary: bool | None) -> Json:
+    settings: Json = {} if summary is None else {"weekly_summary": summary}
+    if owner is not None:
+        settings["owner"] = None if owner == "none" else owner
+    if days is not None:
+        pairs = [] if days == "none" else [part.strip().partition("=") for part in days.split(",")]
+        if not all(count.isdecimal() for _, _, count in pairs):
+            raise CommandError(f"--days-to-fix expects SEVERITY=DAYS,..., but got {days!r}.", ExitCode.USAGE)
+        settings["days_to_fix"] = {severity: int(count) for severity, _, count in pairs}
+    return settings
 
 
 def _rules(arguments: list[str] | None) -> list[dict[str, str]]:

@@ -306,7 +306,11 @@ vulnerabilities = table(
     required("status", sa.Text, default="'open'"),
     nullable("triage", JSONB),  # Manual triage (by, reason, at); NULL if scans set the status.
     nullable("assignee_id", sa.Uuid),
+    nullable("assigned_by", sa.Text),  # Who set or cleared the assignee: `project` or `user`.
     nullable("due_on", sa.Date),
+    nullable("dated_by", sa.Text),  # Likewise for the due date.
+    nullable("due_from", sa.Date),  # The day from which a project counts its days to fix.
+    nullable("last_reminder", sa.Text),  # The kind, due date and assignee of the last reminder.
     nullable("accepted_until", sa.Date),
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),

@@ -1,7 +1,7 @@
 """Tables for scan targets, networks and projects."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import ARRAY, CIDR
+from sqlalchemy.dialects.postgresql import ARRAY, CIDR, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -72,8 +72,13 @@ projects = table(
     required("due_at", Timestamp, default=NOW),  # When membership is next evaluated.
     nullable("evaluation_cursor", sa.Uuid),  # Last evaluated asset; NULL before the first.
     required("needs_reevaluation", sa.Boolean, default="false"),  # Inputs changed during the current pass.
+    nullable("owner_id", sa.Uuid),
+    required("days_to_fix", JSONB, default="'{}'"),  # Days by severity.
+    required("weekly_summary", sa.Boolean, default="false"),
+    required("summarized_at", Timestamp, default=NOW),
     nullable("deleted_at", Timestamp),
     unique("workspace_id", "id"),
+    tenant_fk("owner_id", "members", ondelete="SET NULL"),
     index("projects_name", "workspace_id, name", where="deleted_at IS NULL", unique=True),
     index("projects_due", "due_at", where="deleted_at IS NULL"),
 )

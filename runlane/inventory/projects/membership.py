@@ -21,8 +21,9 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
-from runlane.db.tables import projects
+from runlane.db.tables import project_assets, projects
 from runlane.inventory.locations import finding_sql, of_host_sql
+from runlane.inventory.projects.assignment import assign_findings_of_hosts
 from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,
@@ -248,7 +249,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
     """Add changed assets to the projects whose rules they now match, and remove them from the others.
 
-    This runs in the lane's transaction.
+    Their findings then get an assignee and a due date. This runs in the lane's transaction.
     """
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:
@@ -256,6 +257,7 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
     ids = [(change.asset_id, change.service_id, change.finding_id, change.run_id) for change in changes]
     assets = await query.fetch_all(conn, _ASSET_ORIGINS, _AssetOrigin, workspace_id, *zip(*ids, strict=True))
     await _sync_membership(conn, workspace_id, project_names, assets)
+    await assign_findings_of_hosts(conn, workspace_id, [asset.asset_id for asset in assets])
     if findings := [change.finding_id for change in changes if change.is_new_finding and change.finding_id]:
         cause = EVENT_CATALOG.vulnerability.detected.name
         triggers = await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, cause, findings)
@@ -287,7 +289,10 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
     assets = await query.fetch_all(
         conn, NEXT_ASSETS, _AssetOrigin, workspace_id, cursor, updated_at, CHUNK_SIZE
     )
-    await _sync_membership(conn, workspace_id, {project_id: name}, assets)
+    changed = await _sync_membership(conn, workspace_id, {project_id: name}, assets)
+    own = select(project_assets.c.asset_id).filter_by(workspace_id=workspace_id, project_id=project_id)
+    own = own.where(query.any_of(project_assets.c.asset_id, (asset.asset_id for asset in assets)))
+    await assign_findings_of_hosts(conn, workspace_id, {*changed, *await query.fetch_values(conn, own)})
     cursor = assets[-1].asset_id if len(assets) == CHUNK_SIZE else None
     await conn.execute(_ADVANCE_CURSOR, project_id, cursor)
     return True
@@ -295,15 +300,16 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
 
 async def _sync_membership(
     conn: Connection, workspace_id: UUID, project_names: Mapping[UUID, str], assets: Sequence[_AssetOrigin]
-) -> None:
+) -> list[UUID]:
     """Add assets to projects or remove them as the projects' rules require, and emit events for the changes.
 
-    This also queues any scans that are configured to start when an asset joins a project.
+    This also queues any scans that are configured to start when an asset joins a project. Returns the IDs of
+    the assets that were added or removed.
     """
     origins = {asset.asset_id: asset for asset in assets}
     changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))
     if not changes:
-        return
+        return []
     grouped: dict[tuple[UUID, bool], list[UUID]] = defaultdict(list)
     added = []
     for project_id, asset_id, is_added in changes:
@@ -332,6 +338,7 @@ async def _sync_membership(
         cause = leaves.added.name
         triggers = await conn.fetch(_QUEUE_ASSET_TRIGGERS, workspace_id, cause, *zip(*added, strict=True))
         await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+    return [row["asset_id"] for row in changes]
 
 
 async def _emit_trigger_matches(

@@ -18,6 +18,7 @@ from runlane.scanning.tools.records import RecordSeverity
 from runlane.scanning.tools.targets import check_tags
 
 MAX_RULES: Final = 100
+MAX_DAYS_TO_FIX: Final = 3_650
 
 _MAX_PORT: Final = 65_535
 _MAX_TECHNOLOGY: Final = 200

@@ -1,4 +1,4 @@
-"""Creation, updates and queries of projects, which are sets of assets selected by rules.
+"""Creation, updates and queries of projects, which are a team's assets, selected by rules.
 
 Assets are added and removed in the background (`runlane.inventory.projects.membership`), so changing the
 rules is fast even with many assets. A deleted project keeps its row, because scan runs refer to it.
@@ -7,13 +7,13 @@ An unknown project id raises `NotFound` (`project.not_found`), except in functio
 list.
 """
 
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from typing import Final
+from typing import Any, Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Table, and_, delete, select, update
+from sqlalchemy import Column, Table, Uuid, and_, delete, literal_column, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -28,7 +28,18 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
-from runlane.db.tables import assets, pending_triggers, project_assets, project_scopes, projects
+from runlane.db.tables import (
+    assets,
+    integrations,
+    members,
+    pending_triggers,
+    project_assets,
+    project_scopes,
+    projects,
+    schedules,
+    vulnerabilities,
+)
+from runlane.inventory.projects.assignment import projects_of_sql
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets
@@ -42,6 +53,20 @@ ASSET_ORDERS: Final[Orders] = {
 }
 
 _IS_LIVE: Final = projects.c.deleted_at.is_(None)
+# Spelled out, because SQLAlchemy does not correlate a subquery in the RETURNING clause of an INSERT.
+_OWNER: Final = (
+    select(members.c.subject).where(members.c.id == literal_column("projects.owner_id")).label("owner")
+)
+
+
+class ProjectSettings(TypedDict, total=False):
+    """The values to set. See `runlane.inventory.projects.assignment` for their effect."""
+
+    owner: str | None
+    """A member's email address or user name."""
+    days_to_fix: Mapping[str, int]
+    """Days by severity."""
+    weekly_summary: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +79,7 @@ class ProjectUpdate:
     version: int
     name: str | None = None
     rules: Sequence[MembershipRule] | None = None
+    settings: ProjectSettings = field(default_factory=ProjectSettings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +90,24 @@ class ProjectRow:
     version: int
     created_by: str | None
     created_at: datetime
+    owner: str | None
+    days_to_fix: dict[str, int]
+    weekly_summary: bool
+
+
+_COLUMNS: Final = query.columns(projects, ProjectRow, owner=_OWNER)
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectWithRules(ProjectRow):
     rules: list[MembershipRule]
     hosts: int
+
+
+@dataclass(frozen=True, slots=True)
+class LinkedRow:
+    id: UUID
+    name: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,21 +119,27 @@ class ProjectAssetRow:
 
 
 async def create_project(
-    conn: Connection, workspace_id: UUID, name: str, rules: Sequence[MembershipRule], audit: AuditContext
+    conn: Connection,
+    workspace_id: UUID,
+    name: str,
+    rules: Sequence[MembershipRule],
+    audit: AuditContext,
+    settings: ProjectSettings | None = None,
 ) -> ProjectWithRules:
     """Create a project and schedule the background task that adds its assets.
 
     Raises:
         Invalid: `name.ambiguous` if the name looks like an ID; `project.rules`, with an error for each
-            invalid rule.
+            invalid rule; `project.owner` if the owner is not a member, or is limited to other projects.
         Conflict: `project.duplicate`, `project.too_many`.
     """
     validate_resource_name(name)
     rules = await _resolve_rules(conn, workspace_id, rules)
     await QUOTA.reserve(conn, workspace_id, _IS_LIVE)
     await QUOTA.reserve_name(conn, workspace_id, name, _IS_LIVE)
-    statement = insert(projects).values(workspace_id=workspace_id, name=name, created_by=audit.name)
-    project = await query.fetch_one(conn, statement.returning(projects), ProjectRow)
+    values = await _to_columns(conn, workspace_id, None, settings or {})
+    statement = insert(projects).values(workspace_id=workspace_id, name=name, created_by=audit.name, **values)
+    project = await query.fetch_one(conn, statement.returning(*_COLUMNS), ProjectRow)
     await _insert_rules(conn, project, rules)
     await _emit(conn, EVENT_CATALOG.project.created, project, audit)
     return await _load_details(conn, project)
@@ -104,13 +148,14 @@ async def create_project(
 async def update_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, changes: ProjectUpdate, audit: AuditContext
 ) -> ProjectWithRules:
-    """Rename a project or replace its rules. After a rule change, all assets are checked against the rules.
+    """Change a project's name, rules or settings. Its hosts and findings follow in the background.
 
     Raises:
         Stale: The project has changed since `changes.version`.
         Invalid, Conflict: As for `create_project`.
     """
     rules = None if changes.rules is None else await _resolve_rules(conn, workspace_id, changes.rules)
+    values = await _to_columns(conn, workspace_id, project_id, changes.settings)
     project = await _fetch_project(conn, workspace_id, project_id, lock=True)
     check_version("project", current=project.version, expected=changes.version)
     name = changes.name or project.name
@@ -122,7 +167,7 @@ async def update_project(
         await _insert_rules(conn, project, rules)
         now = query.clock_timestamp()
         restart = {"updated_at": now, "due_at": now, "evaluation_cursor": None, "needs_reevaluation": False}
-    project = await _save_next_version(conn, project, name=name, **restart)
+    project = await _save_next_version(conn, project, name=name, **values, **restart)
     await _emit(conn, EVENT_CATALOG.project.updated, project, audit)
     return await _load_details(conn, project)
 
@@ -152,8 +197,44 @@ async def get_project(conn: Connection, workspace_id: UUID, project_id: UUID) ->
 
 
 async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ProjectRow]:
-    statement = select(projects).where(projects.c.workspace_id == workspace_id, _IS_LIVE)
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, _IS_LIVE)
     return await fetch_page(conn, statement, ORDERS, page, ProjectRow)
+
+
+async def list_host_projects(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[ProjectRow]:
+    """List the projects that a host is in, oldest first."""
+    ids = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=asset_id)
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
+    return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
+
+
+async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[ProjectRow]:
+    """List the projects that a finding is in, oldest first."""
+    ids = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
+        vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == finding_id
+    )
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
+    return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
+
+
+async def list_schedules(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[LinkedRow]:
+    """List the schedules whose scope names a project."""
+    return await _list_naming(conn, workspace_id, project_id, schedules.c.run)
+
+
+async def list_channels(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[LinkedRow]:
+    """List the integrations whose scope names a project."""
+    return await _list_naming(conn, workspace_id, project_id, integrations.c.filter)
+
+
+async def _list_naming(
+    conn: Connection, workspace_id: UUID, project_id: UUID, document: Column[Any]
+) -> list[LinkedRow]:
+    statement = select(*query.columns(document.table, LinkedRow)).filter_by(
+        workspace_id=workspace_id, deleted_at=None
+    )
+    statement = statement.where(document.contains({"scope": {"projects": [str(project_id)]}}))
+    return await query.fetch_all(conn, statement.order_by("name"), LinkedRow)
 
 
 async def list_project_assets(
@@ -165,6 +246,32 @@ async def list_project_assets(
         .where(project_assets.c.workspace_id == workspace_id, project_assets.c.project_id == project_id)
     )
     return await fetch_page(conn, statement, ASSET_ORDERS, page, ProjectAssetRow)
+
+
+async def _to_columns(
+    conn: Connection, workspace_id: UUID, project_id: UUID | None, settings: ProjectSettings
+) -> dict[str, object]:
+    values = dict(settings)
+    if "owner" in values:
+        name = settings["owner"]
+        del values["owner"]
+        values["owner_id"] = await _find_owner(conn, workspace_id, project_id, name) if name else None
+    return values
+
+
+async def _find_owner(conn: Connection, workspace_id: UUID, project_id: UUID | None, name: str) -> UUID:
+    statement = select(members.c.id, members.c.project_ids).filter_by(
+        workspace_id=workspace_id, subject=name, removed_at=None
+    )
+    # The lock keeps the member from being removed or limited before they own the project.
+    detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
+    for row in await query.fetch_records(conn, statement.with_for_update(read=True)):
+        if row["project_ids"] is None or project_id in row["project_ids"]:
+            return UUID(str(row["id"]))
+        detail = (
+            f"{name!r} is limited to other projects. Save this one without an owner, and add it to theirs."
+        )
+    raise Invalid(detail, code="project.owner", fields={"owner": detail})
 
 
 async def _resolve_rules(
@@ -202,15 +309,15 @@ def _in_project(table: Table, project: ProjectRow) -> Condition:
 async def _fetch_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, *, lock: bool = False
 ) -> ProjectRow:
-    statement = select(projects).where(_is_project(workspace_id, project_id))
+    statement = select(*_COLUMNS).where(_is_project(workspace_id, project_id))
     if lock:
-        statement = statement.with_for_update(key_share=True)
+        statement = statement.with_for_update(key_share=True, of=projects)
     project = await query.fetch_optional(conn, statement, ProjectRow)
     return require_found(project, "project", project_id, "List projects with `runlane host project list`.")
 
 
 async def _save_next_version(conn: Connection, project: ProjectRow, **values: object) -> ProjectRow:
-    statement = update(projects).where(_is_project(project.workspace_id, project.id)).returning(projects)
+    statement = update(projects).where(_is_project(project.workspace_id, project.id)).returning(*_COLUMNS)
     return await query.fetch_one(conn, statement.values(version=project.version + 1, **values), ProjectRow)
 
 

@@ -5,10 +5,14 @@ from typing import Any
 
 import pytest
 
+from lanes.tasks.backlogs import evaluate_projects
 from runlane.bridge.bus.audit import AuditContext
+from runlane.inventory.projects.model import MembershipRule, RuleKind
+from runlane.inventory.projects.service import create_project
 from runlane.inventory.triage import FindingChanges, FindingStatus, update_findings
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
+from runlane.scanning.tools.records import RecordSeverity
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline
@@ -48,6 +52,21 @@ async def test_later_exploitation_alerts_again_but_a_second_source_does_not(
         await pipeline.add(f"{name}.json", (LAB_ADVISORIES / f"{name}.json").read_bytes())
 
     assert await pipeline.alerts() == [("detected", "CVE-2099-0001")] * (1 if names[0] == "exploited" else 2)
+
+
+async def test_exposure_that_causes_no_alert_gets_its_due_date_too(pipeline: Pipeline) -> None:
+    await pipeline.add_all({"a.json": osv(), "b.json": osv("OTHER-1", "low", aliases=[])})
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    async with pipeline.pool.acquire() as conn, conn.transaction():
+        rules, days = [MembershipRule(RuleKind.DOMAIN, "a.test")], {each.value: 9 for each in RecordSeverity}
+        await create_project(conn, pipeline.workspace_id, "a", rules, AuditContext(), {"days_to_fix": days})
+    await evaluate_projects(pipeline.pool)
+    assert not await pipeline.exposed()
+
+    await pipeline.rescan()
+
+    assert len(await pipeline.alerts()) == 1
+    assert await pipeline.rows("due_on - due_from", "vulnerabilities") == [(9,), (9,)]
 
 
 async def test_a_rejection_overrides_other_sources(pipeline: Pipeline) -> None:

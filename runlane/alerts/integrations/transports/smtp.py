@@ -16,6 +16,7 @@ import httpcore2
 from httpx2 import AsyncClient
 from pydantic import AfterValidator, BeforeValidator, Field, StringConstraints
 
+from runlane.alerts.integrations.model import EMAIL_ADDRESS
 from runlane.alerts.integrations.transports.config import BaseTransport, TransportConfig
 from runlane.alerts.integrations.transports.formatting import LINK_TEXT, defuse
 from runlane.alerts.integrations.transports.http_requests import describe_error, redact_excerpt
@@ -39,7 +40,7 @@ MAX_RECIPIENTS: Final = 20
 _PORTS: Final = {"starttls": 587, "tls": 465, "none": 25}
 
 Security = Literal["starttls", "tls", "none"]
-_Address = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9.'+_-]+@[A-Za-z0-9.-]+$", max_length=254)]
+_Address = Annotated[str, StringConstraints(pattern=EMAIL_ADDRESS, max_length=254)]
 _Login = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f]+$", max_length=1_024)]
 
 
@@ -137,7 +138,7 @@ def render(config: EmailConfig, message: OutboundMessage, at: datetime) -> Email
     text, email = message.text, EmailMessage()
     email["Subject"] = defuse(text.title)
     email["From"] = f"Runlane <{config.sender}>"
-    email["To"] = ", ".join(config.recipients)
+    email["To"] = message.body.get("recipient") or ", ".join(config.recipients)
     email["Date"] = at
     email["Message-ID"] = f"<{message.event_id}@{config.sender.partition('@')[2]}>"
     email["Auto-Submitted"] = "auto-generated"  # Prevents out-of-office replies (RFC 3834).

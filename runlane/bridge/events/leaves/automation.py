@@ -100,6 +100,13 @@ class ProjectEvents(Branch):
     created: Final = audited("project.created", automation.ProjectPayload, Severity.NONE, _PROJECTS)
     updated: Final = audited("project.updated", automation.ProjectPayload, Severity.NONE, _PROJECTS)
     deleted: Final = audited("project.deleted", automation.ProjectPayload, Severity.NONE, _PROJECTS)
+    summarized: Final = transient(
+        "project.summarized",
+        automation.ProjectSummary,
+        Severity.INFO,
+        "runlane.inventory.projects.reminders",
+        outbound=True,
+    )
     assets: Final = _ProjectAssets()
     trigger: Final = _ProjectTrigger()
     run: Final = _ProjectRun()

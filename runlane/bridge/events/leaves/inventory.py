@@ -9,6 +9,7 @@ from runlane.bridge.events.policy import Severity
 
 _AUDIT: Final = "runlane.bridge.bus.audit"
 _MERGE: Final = "runlane.inventory.events"
+_REMINDERS: Final = "runlane.inventory.projects.reminders"
 _SCANS: Final = "runlane.registry.runs.events"
 _TRIAGE: Final = "runlane.inventory.triage"
 
@@ -136,6 +137,18 @@ class VulnerabilityEvents(Branch):
     )
     updated: Final = transient(
         "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True
+    )
+    assigned: Final = transient(
+        "vulnerability.assigned", inventory.VulnerabilityAssignment, Severity.INFO, _TRIAGE
+    )
+    mentioned: Final = transient(
+        "vulnerability.mentioned", inventory.VulnerabilityMention, Severity.INFO, _TRIAGE
+    )
+    due_soon: Final = transient(
+        "vulnerability.due_soon", inventory.VulnerabilityAssignment, Severity.INFO, _REMINDERS
+    )
+    overdue: Final = transient(
+        "vulnerability.overdue", inventory.VulnerabilityAssignment, Severity.INFO, _REMINDERS, outbound=True
     )
     bulk_updated: Final = audited(
         "vulnerability.bulk_updated", inventory.VulnerabilitiesUpdated, Severity.INFO, _TRIAGE, outbound=True

@@ -37,6 +37,21 @@ class ProjectRun(ProjectPayload):
     reason: Text | None
 
 
+class ProjectSummary(ProjectPayload):
+    """A project's weekly summary. New and fixed findings are those of the last seven days.
+
+    `member_id` is the project's owner.
+    """
+
+    member_id: UUID | None
+    open_findings: Count
+    urgent_findings: Count
+    overdue_findings: Count
+    undated_findings: Count
+    new_findings: Count
+    fixed_findings: Count
+
+
 class StatisticSnapshotCreated(Payload):
     """A workspace's statistics were saved for a UTC day."""
 

@@ -113,10 +113,35 @@ class VulnerabilityStatusUpdated(VulnerabilityPayload):
 
 
 class VulnerabilityUpdated(VulnerabilityPayload):
-    """An operator commented on a finding, or changed its assignee, due date, severity or expiry."""
+    """An operator commented on a finding, or changed its assignee, due date, severity or expiry.
+
+    `member_id` is the assignee, unless they learn of this change from an assignment or mention.
+    """
 
     changes: tuple[Text, ...]
     comment: Text | None
+    member_id: UUID | None = None
+
+
+class VulnerabilityAssignment(VulnerabilityPayload):
+    """A finding was assigned, is due soon or is overdue.
+
+    `member_id` is the member to notify: the assignee or, without one, the owner of the finding's project.
+    """
+
+    member_id: UUID | None
+    assignee: Text | None
+    due_on: Text | None
+    comment: Text | None = None
+
+
+class VulnerabilityMention(VulnerabilityPayload):
+    """A comment on a finding names a member as `@name`."""
+
+    member_id: UUID
+    member: Text
+    mentioned_by: Text
+    comment: Text
 
 
 class VulnerabilitiesUpdated(Payload):

@@ -345,8 +345,9 @@ async def test_cli_manages_projects(api: ApiHarness, caller: Caller, tmp_path: P
 
 async def _run_cli_commands(terminal: Terminal) -> None:
     created = await terminal.run(
-        "host", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
-    )
+        "host", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443",
+        "--days-to-fix", "critical=7,high=30", "--owner", "none", "--weekly-summary",
+    )  # fmt: skip
     listed = await terminal.run("host", "project", "list", "--json")
     edited = await terminal.run("host", "project", "update", "shop", "--rule", "tag=shop", "--json")
     shown = await terminal.run("host", "project", "show", "shop")
@@ -358,4 +359,5 @@ async def _run_cli_commands(terminal: Terminal) -> None:
     assert '"name":"shop"' in listed.out
     assert '"version":2' in edited.out
     assert "tag=shop" in shown.out
+    assert "critical=7" in shown.out
     assert wrong.code == 2

@@ -18,26 +18,26 @@ LOCATION = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before|inside)(?: 
 PACKAGES = ("runlane", "lanes", "api", "activities", "workflows")
 CHANGED_PATHS = (
     "runlane/bridge/events",
-    "runlane/inventory/assignments.py",
-    "lanes/sinks/assignments.py",
+    "runlane/inventory/escalations.py",
+    "lanes/sinks/escalations.py",
     "lanes/runner.py",
 )
 
 CHECK = """
 from uuid import uuid4
 
-from lanes.sinks.assignments import AssignmentSink
+from lanes.sinks.escalations import EscalationSink
 from lanes.runner import SINKS
 from runlane.bridge.events import EVENT_CATALOG, LEAVES, SUBSCRIPTIONS, Lane, envelope
-from runlane.bridge.events.payloads.inventory import VulnerabilityAssigned
+from runlane.bridge.events.payloads.inventory import VulnerabilityEscalated
 
-payload = VulnerabilityAssigned(
-    vulnerability_id=uuid4(), asset_id=uuid4(), check_id="c", severity="low", assignee="alice"
+payload = VulnerabilityEscalated(
+    vulnerability_id=uuid4(), asset_id=uuid4(), check_id="c", severity="low", team="security"
 )
-event = envelope(EVENT_CATALOG.vulnerability.assigned, payload, workspace_id=uuid4(), subject="finding/1")
-assert event.data["assignee"] == "alice"
+event = envelope(EVENT_CATALOG.vulnerability.escalated, payload, workspace_id=uuid4(), subject="finding/1")
+assert event.data["team"] == "security"
 assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys()
-assert [name for name in LEAVES if AssignmentSink().accepts(name)] == ["vulnerability.assigned"]
+assert [name for name in LEAVES if EscalationSink().accepts(name)] == ["vulnerability.escalated"]
 """
 
 

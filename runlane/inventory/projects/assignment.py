@@ -1,0 +1,138 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The assignees and due dates that open findings get from their projects.
+
+A value that a project gave follows the finding's current projects and severity. One that a user set or
+cleared is left alone. Everything is computed from the current rows, so it is safe to repeat.
+
+Source: `docs/guides/projects.md`.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
+from runlane.bridge.events.payloads.inventory import VulnerabilityAssignment
+from runlane.bridge.events.policy import CAUSE_BULK
+from runlane.core import names
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.inventory.locations import of_host_sql
+from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT
+
+TODAY_SQL: Final = "(statement_timestamp() AT TIME ZONE 'UTC')::date"
+
+
+def projects_of_sql(finding: str) -> str:
+    """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat.
+
+    Lists show it under the same projects: those of its open locations, or of all once it is closed.
+    """
+    return f"""SELECT m.project_id FROM finding_locations l, LATERAL (
+  SELECT project_id FROM project_assets
+  WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id OFFSET 0) m
+WHERE l.finding_id = {finding}.id AND (l.status = 'open' OR NOT {finding}.{IS_OPEN})"""
+
+
+def owner_sql(finding: str) -> str:
+    """Build an expression for the owner's ID of the finding's oldest project that has one."""
+    return f"""(SELECT owner_id FROM projects
+  WHERE id = ANY (ARRAY({projects_of_sql(finding)})) AND owner_id IS NOT NULL ORDER BY id LIMIT 1)"""
+
+
+ASSIGNMENT_COLUMNS: Final = """v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity, v.due_on,
+  (SELECT subject FROM members WHERE id = v.assignee_id) AS assignee, clock_timestamp() AS at"""
+"""The columns of the finding `v` that `emit_assignments` needs, besides `member_id`."""
+
+# More days count from the start. Fewer count from today, so that a rise in severity never makes a finding
+# overdue at once, and never postpones it.
+_CHANGES: Final = f"""
+SELECT v.id, next.*, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
+  next.due_on IS DISTINCT FROM v.due_on AS is_redated
+FROM unnest($2::uuid[]) AS wanted (id),
+  LATERAL (SELECT * FROM vulnerabilities WHERE id = wanted.id OFFSET 0) v,
+  LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
+           WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
+  LATERAL (SELECT
+    CASE WHEN coalesce(v.assigned_by = 'project', v.assignee_id IS NULL) THEN {owner_sql("v")}
+         ELSE v.assignee_id END AS assignee_id,
+    CASE WHEN NOT coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN v.due_on
+         WHEN p.days IS NOT NULL
+         THEN greatest(v.due_from + p.days, least(v.due_on, {TODAY_SQL} + p.days)) END AS due_on
+    OFFSET 0) next
+WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND v.verdict IS DISTINCT FROM '{UNCOUNTED_VERDICT}'
+  AND (next.assignee_id, next.due_on) IS DISTINCT FROM (v.assignee_id, v.due_on)
+"""
+
+# In the order of triage, to avoid deadlocks.
+_LOCK: Final = f"""
+SELECT id FROM vulnerabilities WHERE id = ANY (ARRAY(SELECT id FROM ({_CHANGES}) changes))
+ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
+"""
+
+_APPLY: Final = f"""
+WITH changed AS (
+  UPDATE vulnerabilities v
+  SET assignee_id = c.assignee_id, due_on = c.due_on,
+    assigned_by = CASE WHEN c.is_reassigned THEN 'project' ELSE v.assigned_by END,
+    dated_by = CASE WHEN c.is_redated THEN 'project' ELSE v.dated_by END,
+    due_from = CASE WHEN c.due_on IS NOT NULL THEN coalesce(v.due_from, {TODAY_SQL}) END
+  FROM ({_CHANGES}) c WHERE v.id = c.id AND v.id = ANY ($2)
+  RETURNING {ASSIGNMENT_COLUMNS}, v.assignee_id AS member_id, c.is_reassigned, c.is_redated
+), recorded AS (
+  INSERT INTO finding_activity (workspace_id, finding_id, comment, changes)
+  SELECT workspace_id, id, 'Set by its project.',
+    CASE WHEN is_reassigned THEN jsonb_build_object('assignee', assignee) ELSE '{{}}' END
+    || CASE WHEN is_redated THEN jsonb_build_object('due_on', due_on) ELSE '{{}}' END
+  FROM changed
+)
+SELECT * FROM changed WHERE is_reassigned AND member_id IS NOT NULL
+"""
+
+_OF_HOSTS: Final = f"""
+SELECT DISTINCT l.finding_id FROM unnest($2::uuid[]) AS host (id), {of_host_sql("$1", "host.id")} l
+"""
+
+
+async def assign_findings_of_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collection[UUID]) -> None:
+    """Call `assign_findings` for all findings of these hosts."""
+    if asset_ids:
+        finding_ids = await query.fetch_values(conn, _OF_HOSTS, workspace_id, list(asset_ids))
+        await assign_findings(conn, workspace_id, finding_ids)
+
+
+async def assign_findings(conn: Connection, workspace_id: UUID, finding_ids: Sequence[UUID]) -> None:
+    """Update the assignee and due date of findings from their projects, and notify new assignees. Idempotent.
+
+    A finding that is in no project, is not open or is only a `possible` exposure stays as it is.
+    """
+    # The second statement sees what a user changed while the first waited for its locks.
+    if finding_ids and (locked := await query.fetch_values(conn, _LOCK, workspace_id, finding_ids)):
+        rows = await conn.fetch(_APPLY, workspace_id, locked)
+        await emit_assignments(conn, EVENT_CATALOG.vulnerability.assigned, rows)
+
+
+async def emit_assignments(
+    conn: Connection, leaf: Leaf[VulnerabilityAssignment], rows: Sequence[Record]
+) -> None:
+    """Emit an event for each row of `ASSIGNMENT_COLUMNS`. Several for one member reach them as a digest."""
+    counts = Counter(row["member_id"] for row in rows)
+    events = [
+        envelope(
+            leaf,
+            VulnerabilityAssignment(
+                **{name: row[name] for name in ("asset_id", "check_id", "member_id", "assignee")},
+                vulnerability_id=row["id"],
+                severity=row["effective_severity"],
+                due_on=row["due_on"] and str(row["due_on"]),
+            ),
+            workspace_id=row["workspace_id"],
+            subject=names.vulnerability_subject(row["id"]),
+            ordinal=row["at"].isoformat(),
+            cause=CAUSE_BULK if counts[row["member_id"]] > 1 else None,
+        )
+        for row in rows
+    ]
+    await outbox.insert(conn, events)
