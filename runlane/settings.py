@@ -283,7 +283,7 @@ class Settings(BaseSettings):
     worker_toolsets: ToolsetList = Field(
         "",
         description="Toolsets of this scan worker and their concurrent batches, such as probe=8,nmap=2. "
-        "Defaults to all, with the slots in the list of built-in tools; `probe` gets four per CPU, from 8 to "
+        "Defaults to all, with the slots in the list of built-in tools; `probe` gets 8 per CPU, from 8 to "
         "64. A toolset is skipped if its programs are not on PATH; `container` is skipped if no image is "
         "allowed. `command` stands for each connector in RUNLANE_CONNECTOR_DIR.",
     )

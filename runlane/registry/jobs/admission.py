@@ -14,6 +14,7 @@ first chunk of targets is added when the run is created. This module adds the re
 chunks, to keep transactions short.
 """
 
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -490,6 +491,19 @@ async def _select_subjects(
     return subjects
 
 
+def _put_crowded_first(subjects: list[Subject]) -> list[Subject]:
+    """Order jobs by the hosts behind their address. These share its rate, and so decide when a run ends."""
+    hosts = defaultdict[str, set[str]](set)
+    for each in subjects:
+        if address := each["spec"].get("address"):
+            hosts[address].update((str(each["asset_id"]), *each["spec"].get("shared_with", ())))
+    crowds = Counter[UUID]()  # By asset, so that the jobs of a site stay together.
+    for each in subjects:
+        crowd = len(hosts.get(each["spec"].get("address"), ()))
+        crowds[each["asset_id"]] = max(1, crowd, crowds[each["asset_id"]])
+    return sorted(subjects, key=lambda each: -crowds[each["asset_id"]])
+
+
 def _select_task_subjects(subjects: list[Subject]) -> list[Subject]:
     """Keep one of the hosts that reach a service which does not depend on a name."""
     unique: dict[object, Subject] = {}
@@ -503,7 +517,10 @@ def _select_task_subjects(subjects: list[Subject]) -> list[Subject]:
 
 async def _insert(conn: Connection, step: Record, tool: Tool | None, rows: list[Record]) -> list[Record]:
     found = [dict(row) for row in rows]
-    subjects = await _select_subjects(conn, step, tool, found) if tool else _select_task_subjects(found)
+    if tool:
+        subjects = _put_crowded_first(await _select_subjects(conn, step, tool, found))
+    else:
+        subjects = _select_task_subjects(found)
     shared = ("workspace_id", "run_id", "step_id", "tool_id", "toolset", "category", "priority")
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])

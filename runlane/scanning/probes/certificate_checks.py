@@ -5,10 +5,11 @@ Source: RFC 5280, section 6, and RFC 9525.
 
 import ssl
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -37,6 +38,20 @@ _MAX_ISSUERS: Final = 10
 _SERVER_USES: Final = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
 _MISSING_ISSUER: Final = "The server does not send the intermediate certificate {}."
 _PEM_END: Final = b"-----END CERTIFICATE-----"
+
+
+class Roots:
+    """The authorities that a scan trusts."""
+
+    def __init__(self, certificates: list[x509.Certificate]) -> None:
+        self.store = Store(certificates)
+        self.by_subject = defaultdict[x509.Name, list[x509.Certificate]](list)
+        for each in certificates:
+            self.by_subject[each.subject].append(each)
+        self._all = set(certificates)
+
+    def __contains__(self, certificate: x509.Certificate) -> bool:
+        return certificate in self._all
 
 
 def find_subject(session: TlsSession, host: str) -> str:
@@ -114,7 +129,7 @@ def _check_chain(
     # Scanned certificates are often non-conforming, and the library raises errors of many types on access.
     with warnings.catch_warnings(action="ignore"), suppress(Exception):
         leaf = x509.load_der_x509_certificate(session.certificate_der or b"")
-        roots = [*authorities, *_load_system_roots()]
+        roots = load_roots(tuple(authorities))
         path, refusal = _build_path(leaf, list(_parse(session.issuers_der[:_MAX_ISSUERS])), roots, now)
         # Nobody relies on the signature of a root, and only its key's owner can replace it.
         sent = [leaf, *(each for each in path[1:] if each not in roots and each.issuer != each.subject)]
@@ -133,13 +148,13 @@ def _check_chain(
 
 
 def _build_path(
-    leaf: x509.Certificate, sent: list[x509.Certificate], roots: list[x509.Certificate], now: datetime
+    leaf: x509.Certificate, sent: list[x509.Certificate], roots: Roots, now: datetime
 ) -> tuple[list[x509.Certificate], str | None]:
     """Return the certificates from `leaf` toward a root, and the reason if the path is not trusted."""
     # The library's default profile is that of public authorities, which clients do not ask of private ones.
     lenient = ExtensionPolicy.permit_all()
     for_issuers = lenient.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, None)
-    policy = PolicyBuilder().store(Store(roots)).time(now)
+    policy = PolicyBuilder().store(roots.store).time(now)
     verifier = policy.extension_policies(ca_policy=for_issuers, ee_policy=lenient).build_client_verifier()
     try:
         return verifier.verify(leaf, sent).chain, None
@@ -148,7 +163,8 @@ def _build_path(
     # The library does not say how far it got.
     path = [leaf]
     while path[-1] not in roots and path[-1].issuer != path[-1].subject:
-        issuers = [each for each in (*roots, *sent) if each.subject == path[-1].issuer and each not in path]
+        named = (*roots.by_subject.get(path[-1].issuer, ()), *sent)
+        issuers = [each for each in named if each.subject == path[-1].issuer and each not in path]
         if not issuers:
             break
         path.append(max(issuers, key=lambda each: (_has_signed(each, path[-1]), _is_current(each, now))))
@@ -158,7 +174,7 @@ def _build_path(
     return path, refusal if _is_current(leaf, now) else None
 
 
-def _find_faults(path: list[x509.Certificate], roots: list[x509.Certificate], now: datetime) -> Iterator[str]:
+def _find_faults(path: list[x509.Certificate], roots: Roots, now: datetime) -> Iterator[str]:
     """Yield the defects that make clients refuse a path, whichever authorities they trust."""
     leaf = path[0]
     if now < leaf.not_valid_before_utc:
@@ -181,8 +197,10 @@ def _find_faults(path: list[x509.Certificate], roots: list[x509.Certificate], no
 
 
 def _find_missing_issuer(
-    path: list[x509.Certificate], known: Sequence[bytes], roots: list[x509.Certificate], now: datetime
+    path: list[x509.Certificate], known: Sequence[bytes], roots: Roots, now: datetime
 ) -> str | None:
+    if not known:
+        return None
     whole, _ = _build_path(path[0], [*path[1:], *_parse(known[-_MAX_ISSUERS:])], roots, now)
     missing = [each for each in whole[:-1] if each not in path]
     if missing and whole[-1] in roots and all(map(_has_signed, whole[1:], whole)):
@@ -234,9 +252,10 @@ def _parse(
             yield load(each)
 
 
-@cache
-def _load_system_roots() -> list[x509.Certificate]:
-    """Return Mozilla's authorities and those of the worker's operating system."""
+@lru_cache(maxsize=4)
+def load_roots(authorities: tuple[x509.Certificate, ...]) -> Roots:
+    """Return a scan's own authorities, Mozilla's and those of the worker's operating system."""
     files = filter(None, (certifi.where(), ssl.get_default_verify_paths().cafile))
     blocks = (block + _PEM_END for file in files for block in Path(file).read_bytes().split(_PEM_END))
-    return list(dict.fromkeys(_parse(blocks, x509.load_pem_x509_certificate)))
+    with warnings.catch_warnings(action="ignore"):
+        return Roots(list(dict.fromkeys((*authorities, *_parse(blocks, x509.load_pem_x509_certificate)))))

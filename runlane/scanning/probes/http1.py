@@ -5,18 +5,17 @@ lose the body after a repeated status line, a header without a colon or an inval
 Source: RFC 9112.
 """
 
-import asyncio
 import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 import brotli
 
 MAX_HEAD_BYTES: Final = 256 * 1024
+READ_BYTES: Final = 65_536
 
-_READ_BYTES: Final = 65_536
 _MAX_LEADING_LINES: Final = 4
 _MAX_HEAD_LINES: Final = 2_000
 _MAX_CHUNKS: Final = 50_000
@@ -66,7 +65,7 @@ class BoundedBody:
         self._bytes += data[:remaining]
         # zlib buffers whatever follows the end of its stream, so the input needs a limit too.
         self._received_bytes += len(chunk)
-        self.is_truncated = len(data) > remaining or self._received_bytes > self._limit + _READ_BYTES
+        self.is_truncated = len(data) > remaining or self._received_bytes > self._limit + READ_BYTES
         return not self.is_truncated
 
     def value(self) -> bytes:
@@ -90,29 +89,39 @@ class ResponseReader:
     Reading raises `EOFError` if the server closes too early and `ValueError` for unusable data.
     """
 
+    receive: Callable[[], Awaitable[bytes]]
+    """Returns the next bytes from the server, at most `READ_BYTES`, or none once it has closed."""
     status: int | None = None
     headers: dict[str, str] = field(default_factory=dict)
     cookies: dict[str, str] = field(default_factory=dict)
     body: BoundedBody = field(default_factory=lambda: BoundedBody(0, ""))
     _is_persistent: bool = False
-    _head_bytes: int = 0
-    _head_lines: int = 0
+    _buffer: bytearray = field(default_factory=bytearray)
 
-    async def read_head(self, stream: asyncio.StreamReader) -> None:
+    async def read_head(self) -> None:
         """Read the status and headers, skipping interim responses such as 103 Early Hints."""
-        while self.status is None or (self.status < 200 and self.status != 101):
-            self.headers.clear()
-            await self._read_status(stream)
-            name = ""
-            while line := (await self._read_line(stream)).rstrip(b"\r\n").decode(errors="replace"):
-                if line[0] in " \t" and name in self.headers:
-                    self.headers[name] += f" {line.strip()}"
-                elif ":" in line:
-                    name, _, value = line.partition(":")
+        size, leading, name, has_status = 0, 0, "", False
+        for _line_number in range(_MAX_HEAD_LINES):
+            line = self._take_line() or await self._read_line()
+            if (size := size + len(line)) > MAX_HEAD_BYTES:
+                break
+            if not has_status:
+                has_status, leading = self._parse_status(line, leading), leading + 1
+            elif text := line.rstrip(b"\r\n").decode(errors="replace"):
+                if text[0] in " \t" and name in self.headers:
+                    self.headers[name] += f" {text.strip()}"
+                elif ":" in text:
+                    name, _, value = text.partition(":")
                     name = name.strip().lower()
                     self._add_header(name, value.strip())
+            elif self.status is not None and (self.status >= 200 or self.status == 101):
+                return
+            else:
+                leading, name, has_status = 0, "", False
+                self.headers.clear()
+        raise ValueError(f"The response headers exceed {MAX_HEAD_BYTES} bytes or {_MAX_HEAD_LINES} lines.")
 
-    async def read_body(self, stream: asyncio.StreamReader, max_bytes: int) -> bool:
+    async def read_body(self, max_bytes: int) -> bool:
         """Read up to `max_bytes` of the decoded body. Return whether the connection can be reused."""
         self.body = BoundedBody(max_bytes, self.headers.get("content-encoding", ""))
         lengths = {part.strip() for part in self.headers.get("content-length", "").split(",")}
@@ -120,36 +129,48 @@ class ResponseReader:
         if self.status in (101, 204, 304) or content_type.startswith("text/event-stream"):
             return False
         if "chunked" in self.headers.get("transfer-encoding", "").lower():
-            is_delimited = await self._read_chunks(stream)
+            is_delimited = await self._read_chunks()
         elif all(map(_LENGTH.fullmatch, lengths)):
-            is_delimited = await self._read_exactly(stream, max(map(int, lengths)))
+            is_delimited = await self._read_exactly(max(map(int, lengths)))
         else:
-            await self._read_to_end(stream)
+            await self._read_to_end()
             return False
         is_closing = "close" in self.headers.get("connection", "").lower()
-        return is_delimited and self._is_persistent and not is_closing
+        return is_delimited and self._is_persistent and not (is_closing or self._buffer.strip())
 
-    async def _read_status(self, stream: asyncio.StreamReader) -> None:
-        for _ in range(_MAX_LEADING_LINES):
-            line = await self._read_line(stream)
-            if not line:
-                raise EOFError("The server closed the connection without a response.")
-            if match := _STATUS_LINE.match(line):
-                self._is_persistent, self.status = match[1] == b"1.1", int(match[2])
-                return
-            if line.strip():
-                break
-        raise ValueError("The response is not HTTP.")
+    def _parse_status(self, line: bytes, skipped: int) -> bool:
+        """Return whether a line is the status line, rather than one of the few blank lines before it."""
+        if match := _STATUS_LINE.match(line):
+            self._is_persistent, self.status = match[1] == b"1.1", int(match[2])
+        elif not line:
+            raise EOFError("The server closed the connection without a response.")
+        elif line.strip() or skipped + 1 >= _MAX_LEADING_LINES:
+            raise ValueError("The response is not HTTP.")
+        return match is not None
 
-    async def _read_line(self, stream: asyncio.StreamReader) -> bytes:
-        line = await stream.readline()
-        self._head_bytes += len(line)
-        self._head_lines += 1
-        if self._head_bytes > MAX_HEAD_BYTES or self._head_lines > _MAX_HEAD_LINES:
-            raise ValueError(
-                f"The response headers exceed {MAX_HEAD_BYTES} bytes or {_MAX_HEAD_LINES} lines."
-            )
+    def _take(self, size: int) -> bytes:
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
+
+    def _take_line(self) -> bytes:
+        """Return the next line if all of it has arrived, and otherwise nothing."""
+        return self._take(self._buffer.find(b"\n") + 1)
+
+    async def _read_line(self) -> bytes:
+        """Return the next line, or what there is of it once the server has closed."""
+        while not (line := self._take_line()):
+            if len(self._buffer) > MAX_HEAD_BYTES:
+                raise ValueError(f"A line of the response exceeds {MAX_HEAD_BYTES} bytes.")
+            if not (data := await self.receive()):
+                return self._take(len(self._buffer))
+            self._buffer += data
         return line
+
+    async def _read(self, max_bytes: int) -> bytes:
+        if not self._buffer:
+            self._buffer += await self.receive()
+        return self._take(max_bytes)
 
     def _add_header(self, name: str, value: str) -> None:
         if name == "set-cookie":
@@ -159,26 +180,26 @@ class ResponseReader:
             value = f"{self.headers[name]}, {value}"
         self.headers[name] = value
 
-    async def _read_chunks(self, stream: asyncio.StreamReader) -> bool:
+    async def _read_chunks(self) -> bool:
         for _ in range(_MAX_CHUNKS):
-            if not (line := await stream.readline()):
+            if not (line := await self._read_line()):
                 raise EOFError("The response body ended before its last chunk.")
             match = _CHUNK_SIZE.match(line)
             if match is None:  # The server announced chunks but sends a plain body.
                 if self.body.feed(line):
-                    await self._read_to_end(stream)
+                    await self._read_to_end()
                 return False
             size = int(match[1], 16)
-            if not await self._read_exactly(stream, size):
+            if not await self._read_exactly(size):
                 return False
-            terminator = await stream.readline()
+            terminator = await self._read_line()
             if size == 0:
                 return not terminator.strip()  # Trailers are left unread.
         raise ValueError(f"The response body has more than {_MAX_CHUNKS} chunks.")
 
-    async def _read_exactly(self, stream: asyncio.StreamReader, size: int) -> bool:
+    async def _read_exactly(self, size: int) -> bool:
         while size:
-            data = await stream.read(min(size, _READ_BYTES))
+            data = await self._read(size)
             if not data:
                 raise EOFError("The response body is shorter than its declared length.")
             if not self.body.feed(data):
@@ -186,6 +207,6 @@ class ResponseReader:
             size -= len(data)
         return True
 
-    async def _read_to_end(self, stream: asyncio.StreamReader) -> None:
-        while (data := await stream.read(_READ_BYTES)) and self.body.feed(data):
+    async def _read_to_end(self) -> None:
+        while (data := await self._read(READ_BYTES)) and self.body.feed(data):
             pass

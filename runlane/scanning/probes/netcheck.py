@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from runlane.core.hosts import format_endpoint
@@ -309,8 +309,12 @@ class _ServiceChecker:
         authorities = read_authorities(self._job.options.text("authorities") or "")
         issuers: list[bytes] = []
 
+        @cache
+        def judge_once(some: tuple[TlsSession, ...], known: tuple[bytes, ...]) -> CheckResults:
+            return check_certificates(some, self._host, datetime.now(UTC), authorities, known)
+
         def judge(some: Sequence[TlsSession]) -> CheckResults:
-            return check_certificates(some, self._host, datetime.now(UTC), authorities, issuers)
+            return judge_once(tuple(some), tuple(issuers))
 
         try:
             if self._tls_checks - {"tls-obsolete-version", *_WEAK_SUITES}:
@@ -404,7 +408,7 @@ TOOL: Final = Tool(
     "netcheck",
     Category.VULNERABILITIES,
     FanOut.SERVICES,
-    Probe(run_job, {**CHECK_OPTIONS, "authorities": AUTHORITIES}),
+    Probe(run_job, {**CHECK_OPTIONS, "authorities": AUTHORITIES}, uses_uvloop=True),
     lab=Expectation(
         "that the mail server confirms no user names",
         "smtp-user-enumeration",

@@ -11,10 +11,14 @@ from importlib import import_module
 from typing import Final
 
 from runlane.scanning.probes import noop
+from runlane.scanning.probes.certificate_checks import load_roots
 from runlane.scanning.probes.stream import serve_stream
 from runlane.scanning.probes.web_detectors import compile_products
 from runlane.scanning.tools import Probe, find_tools
+from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.fingerprints import builtin_products
+from runlane.scanning.tools.harmless import is_harmless
+from runlane.scanning.tools.urls import parse_url
 
 _TOOLS: Final = find_tools("runlane.scanning.probes")
 PROBES: Final = {name: tool.runner for name, tool in _TOOLS.items() if isinstance(tool.runner, Probe)}
@@ -43,6 +47,11 @@ def warm_up() -> None:
         with suppress(ImportError):
             import_module(name)
     compile_products()
+    is_harmless(parse_url("http://localhost/"))
+    with suppress(OSError, ValueError):  # The checks of certificates then fail too, and say so.
+        load_roots(())
+    for check in builtin_checks().values():
+        check.compile_patterns()
     for product in builtin_products().values():
         for marker in product.markers:
             marker.find_version(b"")

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 import dns.asyncresolver
 import dns.exception
@@ -57,6 +57,10 @@ class Resolver:
     server: tuple[str, int] | None
     """The server's address and port, or None for the system configuration."""
     log: QueryLog | None = field(default=None, compare=False)
+    """Gets each response. A resolver with a log asks each question once, so that its evidence agrees."""
+    _responses: dict[tuple[dns.name.Name, str, bool], dns.message.QueryMessage] = field(
+        default_factory=dict, init=False, compare=False
+    )
 
     async def records(self, name: str, kind: str) -> tuple[str, ...] | None:
         """Return a name's DNS records, sorted and in zone file notation, or None if it does not exist."""
@@ -110,11 +114,19 @@ class Resolver:
     async def _query(
         self, question: dns.name.Name, kind: str, *, may_refer: bool = False
     ) -> dns.message.QueryMessage:
+        if self.log is None:
+            return await self._ask(question, kind, may_refer)
+        if (key := (question, kind, may_refer)) not in self._responses:
+            self._responses[key] = await self._ask(*key)
+        self.log.append((self.server, self._responses[key]))
+        return self._responses[key]
+
+    async def _ask(self, question: dns.name.Name, kind: str, may_refer: bool) -> dns.message.QueryMessage:
         failed = f"The {kind} lookup for {question.to_text(omit_final_dot=True)} failed"
         try:
             answer = await self._client().resolve(question, kind, raise_on_no_answer=False, search=False)
         except dns.resolver.NXDOMAIN as error:
-            return self._record(error.kwargs["responses"][question])
+            return cast("dns.message.QueryMessage", error.kwargs["responses"][question])
         except dns.exception.Timeout as error:
             raise DnsTimeout(f"{failed}: The DNS server did not respond.") from error
         except (dns.exception.DNSException, OSError) as error:
@@ -125,11 +137,6 @@ class Resolver:
             raise DnsLookupError(
                 f"{failed}: The DNS server is not authoritative for this name and does not offer recursion."
             )
-        return self._record(response)
-
-    def _record(self, response: dns.message.QueryMessage) -> dns.message.QueryMessage:
-        if self.log is not None:
-            self.log.append((self.server, response))
         return response
 
     def _client(self) -> dns.asyncresolver.Resolver:

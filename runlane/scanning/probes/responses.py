@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Final
 
 from runlane.scanning.probes.html import HtmlPage, read_page
@@ -162,7 +162,9 @@ class WebResponse:
     @cached_property
     def next_url(self) -> Url | None:
         """The URL to which every visitor is sent on, by the status, a refresh tag or a simple script."""
-        if self.redirect or self.status in (404, 410):  # An error page may lead home.
+        if self.status in (404, 410):  # An error page may lead home.
+            return None
+        if self.redirect:
             return self.redirect
         if (reference := self.page_redirect.reference) is None:
             return None
@@ -194,12 +196,8 @@ class WebResponse:
         return None
 
     def _is_firewall_block(self) -> bool:
-        start = self.body[:_SNIFF_BYTES]
-        return bool(
-            _FIREWALL_HEADERS.intersection(self.headers)
-            or compile_pattern(_FIREWALL_PAGE).search(start)
-            or (self.status in (400, 403, 405, 406, 418) and _FIREWALL_ERROR.search(start))
-        )
+        has_header = not _FIREWALL_HEADERS.isdisjoint(self.headers)
+        return has_header or _is_firewall_page(self.status, self.body[:_SNIFF_BYTES])
 
     def _choose_codec(self) -> str:
         for mark, name in _BYTE_ORDER_MARKS.items():
@@ -245,6 +243,14 @@ class LinkResolver:
             self._resolved[base, reference] = resolve_link(base, reference)
             self._left_s -= time.thread_time() - started
         return self._resolved[base, reference]
+
+
+@lru_cache(maxsize=64)  # Most responses of a site are the same error page.
+def _is_firewall_page(status: int, start: bytes) -> bool:
+    return bool(
+        compile_pattern(_FIREWALL_PAGE).search(start)
+        or (status in (400, 403, 405, 406, 418) and _FIREWALL_ERROR.search(start))
+    )
 
 
 def _find_codec(label: str) -> str | None:

@@ -10,16 +10,16 @@ import secrets
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import Final, NamedTuple, Self
 
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.probes.egress import Egress, Scope, target_host
-from runlane.scanning.probes.http1 import MAX_HEAD_BYTES, ResponseReader
+from runlane.scanning.probes.http1 import MAX_HEAD_BYTES, READ_BYTES, ResponseReader
 from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, ProbeTarget
 from runlane.scanning.probes.resolver import DnsLookupError
 from runlane.scanning.probes.responses import USER_AGENT, Inconclusive, WebRequest, WebResponse
@@ -201,8 +201,10 @@ class WebClient:
         if "{{address}}" in headers.values() and self._scope is not None:
             address = format_endpoint(await self._scope.resolve(url.host, url.port), url.port)
             headers = {name: value.replace("{{address}}", address) for name, value in headers.items()}
-        for name, text in (("{{host}}", url.host), ("{{domain}}", self._target.domain or url.host)):
-            headers = {header: value.replace(name, text) for header, value in headers.items()}
+        headers = {
+            name: value.replace("{{host}}", url.host).replace("{{domain}}", self._target.domain or url.host)
+            for name, value in headers.items()
+        }
         # A cookie that was given for credentials may stand in for them.
         cookies = {} if is_anonymous and self._custom_headers else self._cookies[url.host]
         private = _add_cookies(custom, cookies)
@@ -212,7 +214,7 @@ class WebClient:
             url,
             headers,
             body,
-            _build_request(method, url, body.encode(), private, headers),
+            _build_request(method, url, body.encode(), {**private, **headers}),
             private_headers=tuple(private),
             cookie_url=next((each for each in sources if each and each.origin == url.origin), None),
             needs_headers=has_credentials(custom) or None in sources,
@@ -317,20 +319,25 @@ class WebClient:
     ) -> WebResponse:
         """Send a request and read its response. If that is a redirect, add its cookies to `cookies`."""
         stream, writer, sock, address, session = connection
-        reader = ResponseReader()
+
+        def receive() -> Awaitable[bytes]:
+            # A server that writes headers and body separately would wait 40 ms for a delayed ACK.
+            if reader.status is not None and not writer.is_closing():
+                with suppress(AttributeError, OSError):
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            return stream.read(READ_BYTES)
+
+        reader = ResponseReader(receive)
         started = answered = self._loop.time()
         is_reusable = False
         failure = None
         try:
             if not writer.is_closing():
                 writer.write(request.data)
-                # A server that writes headers and body separately would wait 40 ms for a delayed ACK.
-                with suppress(AttributeError, OSError):
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             async with self._timeout(REQUEST_TIMEOUT_S):
-                await reader.read_head(stream)
+                await reader.read_head()
                 answered = self._loop.time()
-                is_reusable = await reader.read_body(stream, max_body)
+                is_reusable = await reader.read_body(max_body)
         except (OSError, EOFError, ValueError) as error:
             failure = error
         finally:
@@ -361,7 +368,8 @@ class WebClient:
         if reader.body.is_truncated and response.is_text:
             self.omissions.add(f"Only the first {max_body} bytes were read. Review the rest by hand.", url)
         if response.redirect or (len(response.body) <= _MAX_HANDSHAKE_BYTES and response.next_url):
-            for name, value in (reader.cookies | response.page_redirect.cookies).items():
+            scripted = {} if response.redirect else response.page_redirect.cookies
+            for name, value in (reader.cookies | scripted).items():
                 if _COOKIE.fullmatch(f"{name}={value}") and (name in cookies or len(cookies) < _MAX_COOKIES):
                     cookies[name] = value
                     may_repeat = (
@@ -374,6 +382,8 @@ class WebClient:
 
 def _add_cookies(headers: Mapping[str, str], cookies: Mapping[str, str]) -> Mapping[str, str]:
     """Add cookies to a job's custom headers, without replacing any that these already have."""
+    if not cookies:
+        return headers
     own = [value for name, value in headers.items() if name.lower() == "cookie"]
     taken = {pair.partition("=")[0].strip() for value in own for pair in value.split(";")}
     added = [f"{name}={value}" for name, value in cookies.items() if name not in taken]
@@ -381,15 +391,18 @@ def _add_cookies(headers: Mapping[str, str], cookies: Mapping[str, str]) -> Mapp
     return {**others, "Cookie": "; ".join([*own, *added])} if added else headers
 
 
-def _build_request(method: str, url: Url, body: bytes, *added: Mapping[str, str]) -> bytes:
+def _build_request(method: str, url: Url, body: bytes, added: Mapping[str, str]) -> bytes:
     length = {"Content-Length": str(len(body))} if body or method != "GET" else {}
-    lines = {
-        name.lower(): f"{name}: {value}\r\n"
-        for headers in ({"Host": url.authority}, _HEADERS, *added, length)
-        for name, value in headers.items()
-    }
+    headers = _format_headers((("Host", url.authority), *added.items(), *length.items()))
     target = f"{url.path}?{url.query}" if url.query else url.path
-    return f"{method} {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode() + body
+    return f"{method} {target} HTTP/1.1\r\n{headers}\r\n".encode() + body
+
+
+@lru_cache(maxsize=256)
+def _format_headers(headers: tuple[tuple[str, str], ...]) -> str:
+    """Return the lines of the headers, of which the first is `Host`, and of the defaults that they lack."""
+    pairs = (headers[0], *_HEADERS.items(), *headers[1:])
+    return "".join({name.lower(): f"{name}: {value}\r\n" for name, value in pairs}.values())
 
 
 def _is_tls_refusal(error: Exception | None) -> bool:

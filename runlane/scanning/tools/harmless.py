@@ -7,6 +7,7 @@ harmless only if all of its parts are known. Source: `docs/adr/0037-harmless-by-
 
 import re
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
 from runlane.scanning.tools.checks import builtin_checks
@@ -166,7 +167,11 @@ def is_file(url: Url) -> bool:
 
 
 def _matches(pattern: str, url: Url) -> bool:
-    target = f"{url.path}?{url.query}" if url.query else url.path
+    return _matches_target(pattern, f"{url.path}?{url.query}" if url.query else url.path)
+
+
+@lru_cache(maxsize=1_024)  # The pages of a site repeat their links.
+def _matches_target(pattern: str, target: str) -> bool:
     return compile_pattern(f"(?i)^{pattern}").search(target.encode()) is not None
 
 

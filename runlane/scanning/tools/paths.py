@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote
 
@@ -84,9 +85,14 @@ class PathExclusions:
     """Whether URLs that match `UNSAFE_URL_PATTERN` may be requested."""
 
     def covers(self, url: Url) -> bool:
-        # Servers decode escapes and merge slashes, so neither may hide an excluded path.
-        target = re.sub(r"[/\\]+", "/", unquote(url.path)) + (f"?{unquote(url.query)}" if url.query else "")
-        if not self.allows_unsafe and _UNSAFE_URL.match(url.origin + target[1:]):
-            return True
-        patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in self.globs)
-        return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)
+        return _is_excluded(url.path, url.query, self.globs, self.allows_unsafe)
+
+
+@lru_cache(maxsize=1_024)  # The checks request the same paths of every site.
+def _is_excluded(path: str, query: str, globs: tuple[str, ...], allows_unsafe: bool) -> bool:
+    # Servers decode escapes and merge slashes, so neither may hide an excluded path.
+    target = re.sub(r"[/\\]+", "/", unquote(path)) + (f"?{unquote(query)}" if query else "")
+    if not allows_unsafe and _UNSAFE_URL.match(f"http://host{target}"):
+        return True
+    patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in globs)
+    return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)

@@ -28,6 +28,8 @@ _QUOTING_FIELDS: Final = frozenset(
 )
 _MAY_HAVE_SECRET: Final = re.compile(rb'[=@]|"(?:headers|%b)"' % "|".join(_QUOTING_FIELDS).encode())
 
+_URL_PARTS: Final = frozenset("/?=")
+"""Each of the patterns for URLs needs one of these characters."""
 _PARAMETER: Final = re.compile(
     r"""(?:(?<=[?&#])|(?<=;)(?P<in_path>))(?P<name>[^\s?&;#=/"'<>]{1,100}+)="""
     r"""(?P<value>(?(in_path)[^\s?&;#"<>]|[^\s&;#"<>])*[^\s?&;#"'<>,])"""
@@ -122,6 +124,8 @@ def redact_urls(text: str, depth: int = 0) -> str:
     def mask_bare(query: re.Match[str]) -> str:
         return MASK if _is_credential("", query[0], _MIN_RANDOM_IN_PARAMETER) else query[0]
 
+    if _URL_PARTS.isdisjoint(text):
+        return text
     text = _BARE_QUERY.sub(mask_bare, text)
     text = _PATH.sub(lambda url: url[1] + "/".join(map(_mask_segment, url[2].split("/"))), text)
     return _PARAMETER.sub(mask, _USER_INFO.sub(f"{MASK}@", _PATH_SESSION.sub(MASK, text)))

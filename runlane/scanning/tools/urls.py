@@ -6,6 +6,7 @@ Source: RFC 3986 §6.2.2 (syntax-based normalization) and §5.2.4 (dot segments)
 import re
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -21,6 +22,7 @@ MASK: Final = "***"
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 _CONTROL: Final = re.compile(r"[\x00-\x20\x7f]")
+_ROOTED: Final = re.compile(r"/[\w.-]|/\Z")
 _TRIPLET: Final = re.compile(r"%([0-9A-Fa-f]{2})")
 _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _UNRESERVED: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
@@ -59,14 +61,23 @@ class Url:
 
     def join(self, reference: str) -> "Url | None":
         """Resolve a link relative to this URL. Return None if the result is not a valid HTTP(S) URL."""
-        try:
-            return parse_url(urljoin(str(self), reference.strip()))
-        except ValueError:
+        if len(reference) > 2 * MAX_URL_LENGTH:
             return None
+        # Most links need only the origin, and all pages of a site repeat them.
+        base = self.origin if _ROOTED.match(reference) else str(self)
+        return _join(base, reference)
 
     def __str__(self) -> str:
         query = f"?{self.query}" if self.query else ""
         return f"{self.scheme}://{self.authority}{self.path}{query}"
+
+
+@lru_cache(maxsize=1_024)
+def _join(base: str, reference: str) -> Url | None:
+    try:
+        return parse_url(urljoin(base, reference.strip()))
+    except ValueError:
+        return None
 
 
 def parse_url(text: str) -> Url:

@@ -36,7 +36,7 @@ _START_RETRY_S: Final = 0.2
 CHECK_INTERVAL_S: Final = 0.5
 """How often running tools are checked for timeouts."""
 
-IDLE_TIMEOUT_S: Final = 1.0
+IDLE_TIMEOUT_S: Final = 5.0
 """How long a child without work is kept for reuse."""
 
 MAX_IDLE_CHILDREN: Final = 32

@@ -25,12 +25,13 @@ MAX_EXTRA_SLOTS: Final = 2
 _RECHECK_S: Final = 0.1
 _OFFER_S: Final = 1.0
 
-_SLOTS_PER_CPU: Final = 4
+_SLOTS_PER_CPU: Final = 8
+"""A batch mostly waits: at 50 ms of latency, it needs a tenth to a fifth of a CPU."""
 _PROBE_SLOTS: Final = range(8, 65)
 
 
 def count_probe_slots(quota_file: Path = Path("/sys/fs/cgroup/cpu.max")) -> int:
-    """Return the default slots of the built-in probes: four per usable CPU, from 8 to 64."""
+    """Return the default slots of the built-in probes: eight per usable CPU, from 8 to 64."""
     cpus: float = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     with suppress(OSError, ValueError):  # A container without a limit has the quota `max`.
         quota, period = quota_file.read_text().split()

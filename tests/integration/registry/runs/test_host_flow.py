@@ -234,3 +234,12 @@ async def test_crowded_address_leaves_room_for_the_others(network: Network) -> N
 
     assert await network.runs.wait_for_result(run_id) == "completed"
     assert len(network.hosts("webcheck")) == len(network.names)
+
+
+async def test_crowded_address_goes_first(network: Network) -> None:
+    network.names = {"a": ["127.3.0.1"], "x": ["127.3.0.2"], "y": ["127.3.0.2"], "z": ["127.3.0.3"]}
+
+    assert await network.runs.wait_for_result(await network.start(None)) == "completed"
+
+    first = "SELECT spec ->> 'address' FROM jobs WHERE step_id = 'portprobe' ORDER BY created_at, id LIMIT 1"
+    assert await network.runs.value(first) == "127.3.0.2"

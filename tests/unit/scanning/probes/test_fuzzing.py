@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -43,7 +44,7 @@ from runlane.scanning.probes import (
 )
 from runlane.scanning.probes.certificate_checks import check_certificates
 from runlane.scanning.probes.exchanges import Channel, TcpService, run_exchanges
-from runlane.scanning.probes.http1 import ResponseReader
+from runlane.scanning.probes.http1 import READ_BYTES, ResponseReader
 from runlane.scanning.probes.job import Omissions
 from runlane.scanning.probes.page_checks import PageChecks
 from runlane.scanning.probes.proofs import Endpoint, prove_http
@@ -246,10 +247,10 @@ async def read_mail_policy(data: bytes) -> None:
 
 
 async def read_http(head: bytes, body: bytes) -> None:
-    reader, stream = ResponseReader(), open_stream(head + body)
+    reader = ResponseReader(partial(open_stream(head + body).read, READ_BYTES))
     with suppress(EOFError, ValueError):
-        await reader.read_head(stream)
-        await reader.read_body(stream, 100_000)
+        await reader.read_head()
+        await reader.read_body(100_000)
     url, content = parse_url("http://app.test/files/"), reader.body.value()
     response = WebResponse(
         url, reader.status or 200, reader.headers, (*reader.cookies,), content, False, 1, None

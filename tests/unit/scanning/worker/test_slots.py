@@ -46,7 +46,7 @@ async def test_urgent_batches_get_a_few_slots_more() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cpus", "quota", "slots"), [(1, "", 8), (6, "max 100000", 24), (96, "", 64), (96, "250000 100000", 10)]
+    ("cpus", "quota", "slots"), [(1, "", 8), (6, "max 100000", 48), (96, "", 64), (96, "250000 100000", 20)]
 )
 def test_probe_slots_follow_the_usable_cpus(
     cpus: int, quota: str, slots: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
