@@ -39,7 +39,7 @@ from runlane.cli.reports import (
     write_report,
 )
 from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
-from runlane.cli.watch import POLL_S, open_view
+from runlane.cli.watch import POLL_S, grow_poll_delays, open_view
 from runlane.core.addresses import Network, is_network_allowed
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.local.embedded.urls import running_environment
@@ -223,6 +223,7 @@ def _read_result(client: ApiClient, run: Json, request: ScanRequest) -> _ScanRes
 
 
 async def _watch(client: ApiClient, run_id: str) -> Json:
+    delays = grow_poll_delays()
     try:
         with open_view(is_json=False) as show:
             while True:
@@ -230,7 +231,7 @@ async def _watch(client: ApiClient, run_id: str) -> Json:
                 show(run)
                 if run["status"] in RUNS.terminal:
                     return run
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(next(delays))
     except BaseException:
         # Runs are durable, so this one would otherwise resume when the installation next starts.
         try:

@@ -22,6 +22,7 @@ from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepSt
 from runlane.registry.lifecycle.step_graph import WorkflowTool
 
 POLL_S: Final = 0.4
+_MAX_POLL_S: Final = 5.0
 PROGRESS_INTERVAL_S: Final = 10.0
 _EXIT_CODES: Final = {
     str(RunStatus.COMPLETED): ExitCode.OK,
@@ -66,6 +67,7 @@ def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator
     """Yield the run's state whenever it changes, until it finishes or the timeout expires."""
     deadline = time.monotonic() + timeout_s if timeout_s is not None else None
     before: Json | None = None
+    delays = grow_poll_delays()
     while True:
         state = client.get(f"/v1/runs/{run_id}")
         if state != before:
@@ -73,7 +75,14 @@ def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator
         before = state
         if state["status"] in _EXIT_CODES or (deadline is not None and time.monotonic() >= deadline):
             return
-        time.sleep(POLL_S)
+        time.sleep(next(delays))
+
+
+def grow_poll_delays() -> Iterator[float]:
+    """Yield the seconds between polls of a run, a hundredth of the time so far. Each poll counts its jobs."""
+    began = time.monotonic()
+    while True:
+        yield min(max(POLL_S, (time.monotonic() - began) / 100), _MAX_POLL_S)
 
 
 @contextmanager

@@ -436,8 +436,8 @@ class BatchSelector:
         # A program that takes a whole batch shares one rate among its jobs, so more jobs take longer.
         parallelism = 1 if _runs_sequentially(step["tool_id"]) else step["parallelism"]
         useful_size = min_batch_size(jobs, self.worker_slots, parallelism)
-        if self._spreads:  # More processes than slots would only cost their start.
-            useful_size = min(parallelism, math.ceil(jobs / max(1, self.worker_slots)))
+        if self._spreads:  # Two processes per CPU are enough. More would only cost their start.
+            useful_size = min(parallelism, math.ceil(jobs / max(1, self.worker_slots // 4)))
         return (
             max(call.min_batch_size, tool.min_batch if tool else 1, useful_size),
             min(call.max_batch_size, BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(jobs)),

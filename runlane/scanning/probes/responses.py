@@ -76,7 +76,7 @@ class Inconclusive:
     detail: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WebRequest:
     """An HTTP request as it was sent."""
 
@@ -94,7 +94,7 @@ class WebRequest:
     """Whether it had credentials, or cookies that `cookie_url` does not provide."""
 
 
-@dataclass(frozen=True)
+@dataclass  # Freezing it would triple the time to create one.
 class WebResponse:
     """An HTTP response with any status."""
 

@@ -40,6 +40,8 @@ _EXIT_CRASHED: Final = 70
 _EXIT_NOT_STARTED: Final = 127
 _READ_BYTES: Final = 65_536
 _MAX_FDS: Final = 64
+_GC_THRESHOLD: Final = 20_000
+"""With the default of 700, garbage collection takes a twentieth of the web checks' time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +295,7 @@ def main() -> None:
     warm_up()
     gc.collect()
     gc.freeze()  # Keep the collector from writing to pages that are shared with children.
+    gc.set_threshold(_GC_THRESHOLD)
     LauncherLoop(control, *map(Path, sys.argv[2:])).run()
 
 
