@@ -75,4 +75,10 @@ def with_query(path: str, /, **parameters: object) -> str:
 
 def mark_code(text: object, start: str = "") -> Markup:
     """Escape text, and show what is between backticks as code if it begins with the pattern `start`."""
-    return Markup(re.sub(f"`((?:{start})[^`]+)`", r"<code>\1</code>", escape(text)))  # noqa: S704
+    escaped = str(escape(text))  # Given a `Markup`, Python 3.11 would escape the added tags too.
+    return Markup(re.sub(f"`((?:{start})[^`]+)`", r"<code>\1</code>", escaped))  # noqa: S704
+
+
+def omit_commands(text: str) -> str:
+    """Drop the sentences that recommend a command, for a member who cannot use the CLI."""
+    return " ".join(each for each in re.split(r"(?<=[.?]) ", text) if "`runlane " not in each) or text

@@ -42,6 +42,7 @@ _templates.filters.update(
     clip=formatting.clip,
     humanize=formatting.humanize,
     mark_code=formatting.mark_code,
+    omit_commands=formatting.omit_commands,
     relative_time=formatting.relative_time,
     type_name=lambda value: type(value).__name__,
 )

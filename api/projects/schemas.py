@@ -24,7 +24,7 @@ Rules = Annotated[list[ProjectRule], Field(max_length=MAX_RULES)]
 
 
 Days = Annotated[int, Field(ge=0, le=MAX_DAYS_TO_FIX)]
-Owner = Annotated[Printable, StringConstraints(min_length=1, max_length=320)]
+Owner = Annotated[Printable, StringConstraints(min_length=1, max_length=320, to_lower=True)]
 
 
 class ProjectSettings(RequestModel):

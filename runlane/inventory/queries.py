@@ -1,6 +1,7 @@
 """Paginated queries for assets, services, URLs, findings and screenshots."""
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
 from typing import Any, Final
@@ -11,6 +12,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Boolean, Text
 
 from runlane.core.addresses import Address
+from runlane.core.hosts import MalformedHost, normalize_name
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -656,6 +658,9 @@ def _matches_search(table: FromClause, text: str) -> query.Condition:
     """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
     searched = (column for column in table.c if column.name in _SEARCHED)
     match = _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), text)
+    with suppress(MalformedHost):  # DNS tools show a name with a final dot, and browsers in Unicode.
+        if (name := normalize_name(text, underscores=True)) != text.lower():
+            match |= _contains(assets.c.value + ".", f"{name}.")
     if table is asset_services:
         hosts = _HOST, _bracket(func.host(table.c.address, type_=Text))
         endpoints = (host + ":" + cast(table.c.port, Text) for host in hosts)

@@ -256,7 +256,7 @@ async def _list_view(
         for route in filter(None, map(find_route, NAVIGATION["Inventory"]))
     ]
     return View(
-        "Inventory", [filters, table, Pager(cursor)], tabs=run_tabs(context.query(InventoryQuery).run) or tabs
+        "Inventory", [filters, table, Pager(cursor)], tabs=run_tabs(context.query(ServiceQuery).run) or tabs
     )
 
 

@@ -208,6 +208,7 @@ async def queue_message(
     """Queue a delivery about a finding for one tracker, after its pending ones. Lock the tracker first."""
     subject, now = names.vulnerability_subject(finding.id), await conn.fetchval("SELECT clock_timestamp()")
     data = {"vulnerability_id": str(finding.id), "check_id": finding.check_id, "severity": finding.severity}
+    data["asset_id"] = str(finding.host_id)
     event = Envelope(uuid4(), kind, ref.workspace_id, subject, dict(data), {})
     body = outbound_body(BusEvent(event, 0, now)) | {"payload": {**data, **details}}
     last = select(func.max(deliveries.c.sequence)).filter_by(**asdict(ref), state=query.inline("pending"))

@@ -94,6 +94,8 @@ class Audience:
     approvers: frozenset[str] = frozenset()
     limits: Mapping[str, frozenset[UUID]] = field(default_factory=dict)
     """The projects of each recipient who is limited to some."""
+    invited: frozenset[str] = frozenset()
+    """The members who have not signed in yet. They get only the personal events that are for them."""
 
     @property
     def filters(self) -> list[EventFilter]:
@@ -147,7 +149,7 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
             recipients |= set(rule.recipients) or (audience.approvers if is_approval else audience.eligible)
     if is_personal and facts.actor_id:
         recipients.discard(names.member_subject(facts.actor_id))
-    selected = audience.eligible & recipients
+    selected = audience.eligible & recipients - (audience.invited - {inbox})
     personal = selected.intersection(audience.preferences)
     return selected - {inbox for inbox in personal if not audience.preferences[inbox].accepts(facts)}
 

@@ -86,12 +86,13 @@ FROM unnest($1::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
   SELECT m.subject AS name, '{names.member_subject("")}' || m.id AS inbox, m.min_severity, m.muted_types,
-    m.project_ids, g.scopes && {_APPROVER_SCOPES} AS may_approve
+    m.project_ids, g.scopes && {_APPROVER_SCOPES} AS may_approve,
+    m.invitation_expires_at IS NOT NULL AS is_invited
   FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
-  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND m.invitation_expires_at IS NULL
-    AND g.scopes && $2::text[]
+  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.scopes && $2::text[]
+    AND (m.invitation_expires_at IS NULL OR m.invitation_expires_at > clock_timestamp())
   UNION
-  SELECT name, name, NULL, NULL, NULL, bool_or(scopes && {_APPROVER_SCOPES}) FROM api_keys
+  SELECT name, name, NULL, NULL, NULL, bool_or(scopes && {_APPROVER_SCOPES}), false FROM api_keys
   WHERE workspace_id = w.id AND scopes && $2::text[] AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
   GROUP BY name
@@ -109,6 +110,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     mutes: dict[UUID, list[Mute]] = defaultdict(list)
     eligible: dict[UUID, set[str]] = defaultdict(set)
     approvers: dict[UUID, set[str]] = defaultdict(set)
+    invited: set[str] = set()
     preferences: dict[str, Preferences] = {}
     limits: dict[str, frozenset[UUID]] = {}
     member_inboxes: dict[tuple[UUID, str], str] = {}
@@ -118,6 +120,8 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
         eligible[row["workspace_id"]].add(row["inbox"])
         if row["project_ids"] is not None:
             limits[row["inbox"]] = frozenset(row["project_ids"])
+        if row["is_invited"]:
+            invited.add(row["inbox"])
         if row["may_approve"]:
             approvers[row["workspace_id"]].add(row["inbox"])
         if row["min_severity"] is not None:
@@ -136,6 +140,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
             preferences,
             frozenset(approvers[key]),
             limits,
+            frozenset(invited),
         )
         for key in workspace_ids
     }

@@ -126,6 +126,15 @@ async def test_alias_is_where_its_ports_are_open(api: ApiHarness, caller: Caller
 
 
 @pytest.mark.usefixtures("target_id")
+async def test_search_accepts_a_final_dot_and_unicode(api: ApiHarness, caller: Caller) -> None:
+    name = "xn--bcher-kva.corp.test"
+    await api.pool.execute("UPDATE assets SET value = $1 WHERE value = 'db-2.corp.test'", name)
+    for text, host in (("X.eu.corp.test.", "x.eu.corp.test"), ("Bücher.corp.test", name), ("bücher", name)):
+        for path in ("hosts", "services", "findings"):
+            assert await list_hosts(caller, path, search=text) == {host}, (path, text)
+
+
+@pytest.mark.usefixtures("target_id")
 async def test_version_that_looks_like_an_address_is_found(api: ApiHarness, caller: Caller) -> None:
     await api.pool.execute("UPDATE asset_services SET version = '1.21.4.1' WHERE address = '127.5.0.1'")
     assert await list_hosts(caller, "services", search="1.21.4.1") == {"corp.test"}
@@ -237,6 +246,8 @@ async def test_names_and_addresses_link_to_each_other(
         shared = await console.open("/inventory/addresses/127.5.0.14")
         assert {ids[host] for host in DB} == set(links_of(shared)) & set(ids.values())
         assert text_of(shared, "[data-label='Other names']") == "2 more 1 more"
+        others = await console.open(links_of(shared, "[data-label='Other names'] a")[0])
+        assert len(select(others, "tr[data-key]")) == 3
         assert len(select(shared, "[data-label=Finding]")) == len(DB)
 
         await api.pool.execute("UPDATE assets SET addresses = '{}', missed = 1 WHERE value ^@ 'db-2'")

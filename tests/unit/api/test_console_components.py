@@ -5,10 +5,15 @@ from uuid import uuid4
 
 import pytest
 
+from api.console.formatting import mark_code
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.console.step_graph import lay_out
 from api.runs.schemas import Step
 from runlane.scanning.tools.products import merge_labels, omit_binary
+
+
+def test_backticks_become_code_and_the_rest_is_escaped() -> None:
+    assert mark_code("<b> `a<b`") == "&lt;b&gt; <code>a&lt;b</code>"
 
 
 def test_steps_follow_their_dependencies_without_overlapping() -> None:

@@ -380,6 +380,14 @@ async def test_sync_respects_retry_after_and_is_queued_once(team: Team) -> None:
 
 
 @pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+async def test_requested_ticket_names_the_host(team: Team) -> None:
+    await team.request()
+
+    assert isinstance(team.tracker, FakeTracker)
+    assert " on found.lab.test" in team.tracker.issues[0].fields["title"]
+
+
+@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
 async def test_invalid_request_names_a_remedy(team: Team) -> None:
     http, path = team.caller.http, f"/v1/findings/{team.finding_id}/tickets"
     for link in ("https://github.test/acme/other/issues/1", "https://github.test/acme/app/pull/1", "SEC-1"):

@@ -211,6 +211,9 @@ async def test_member_works_on_their_own_findings(api: ApiHarness, caller: Calle
     assert "Critical 1 High 0 Medium 0 Low 2 Hosts 1 Services 2" in text_of(await shop.open("/"), ".stats")
     for path in ("/", "/progress"):
         assert "Open findings, last 30 days 3 " in text_of(await shop.open(path))
+    typo = text_of(await shop.http.get("/findings?host=shpo.acme.test"))
+    assert "Did you mean 'shop.acme.test'?" in typo
+    assert "runlane" not in typo
     inbox = text_of(await shop.open("/notifications"))
     assert "Environment file exposed on shop.acme.test" in inbox
     assert "Shared weakness on shop.acme.test" in inbox

@@ -276,6 +276,15 @@ async def test_messages_reach_only_their_person_once_by_inbox_and_email(company:
     assert sorted(mailbox.recipients) == [address for address, _ in sent]
 
 
+async def test_invited_owner_is_told_before_signing_in(company: Company) -> None:
+    address = "Dee@Acme.test"
+    await company.caller.http.post("/v1/members", json={"email": address, "group": "analysts"})
+    await company.add_project("shop", owner=address)
+    await company.detect("shop")
+
+    assert [title for _, title in await company.read_inboxes()] == ["Assigned to dee@acme.test"]
+
+
 async def test_limited_member_hears_only_of_their_own_project(company: Company) -> None:
     shop = await company.add_project("shop", weekly_summary=True, days_to_fix={})
     await company.pool.execute("UPDATE members SET project_ids = $2 WHERE subject = $1", ANA, [shop])
