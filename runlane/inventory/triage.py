@@ -148,6 +148,18 @@ class _Update:
     is_bulk: bool
 
 
+def projects_of_sql(finding: str) -> str:
+    """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat.
+
+    These are the projects of its open locations, or of all once it is closed. `queries._has_location` and the
+    policy in `19_project_access.sql` apply the same rule, in forms that can start from a project's hosts.
+    """
+    return f"""SELECT m.project_id FROM finding_locations l, LATERAL (
+  SELECT project_id FROM project_assets
+  WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id OFFSET 0) m
+WHERE l.finding_id = {finding}.id AND (l.status = 'open' OR NOT {finding}.{IS_OPEN})"""
+
+
 _RECORD_ACTIVITY: Final = """
 INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
 SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
@@ -155,10 +167,8 @@ SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
 
 _COUNT_HIDDEN: Final = f"""
 SELECT count(*) FROM members m, unnest($2::uuid[]) AS wanted (finding_id), {finding_sql("wanted")} v
-WHERE m.workspace_id = $1 AND m.subject = $3 AND m.project_ids IS NOT NULL AND NOT EXISTS (
-  SELECT FROM finding_locations l JOIN project_assets p USING (workspace_id, asset_id)
-  WHERE l.finding_id = v.id AND p.project_id = ANY (m.project_ids) AND (l.status = 'open' OR NOT v.{IS_OPEN})
-  OFFSET 0)
+WHERE m.workspace_id = $1 AND m.subject = $3 AND m.project_ids IS NOT NULL
+  AND NOT m.project_ids && ARRAY({projects_of_sql("v")})
 """
 
 
@@ -177,21 +187,32 @@ async def update_findings(
         Invalid: `finding.assignee`, the assignee is not a member or cannot see one of the findings;
             `finding.mentions`, a mention is ambiguous or there are too many.
     """
-    ids, v = set(finding_ids), vulnerabilities.c
-    chosen = v.workspace_id == workspace_id, query.any_of(v.id, ids)
+    ids, v, comment = set(finding_ids), vulnerabilities.c, comment and scrub_text(comment)
     if is_limited(conn):
+        chosen = v.workspace_id == workspace_id, query.any_of(v.id, ids)
         _require_all(await query.count(conn, vulnerabilities, *chosen), ids)
-        async with whole_workspace(conn):
-            return await update_findings(conn, workspace_id, ids, changes, audit, comment)
-    rows = await _lock(conn, *chosen)
+    mentioned = await _find_mentioned(conn, workspace_id, comment or "")
+    async with whole_workspace(conn):
+        return await _apply_changes(conn, workspace_id, ids, changes, audit, comment, mentioned)
+
+
+async def _apply_changes(
+    conn: Connection,
+    workspace_id: UUID,
+    ids: Collection[UUID],
+    changes: FindingChanges,
+    audit: AuditContext,
+    comment: str | None,
+    mentioned: Mapping[UUID, str],
+) -> int:
+    v, reason = vulnerabilities.c, audit.clean_reason
+    rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
     _require_all(len(rows), ids)
     if assignee := changes.get("assignee"):
         await _require_visible(conn, workspace_id, ids, assignee)
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
     wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
     values = await _to_columns(conn, workspace_id, wanted, audit, now)
-    reason, comment = audit.clean_reason, comment and scrub_text(comment)
-    mentioned = await _find_mentioned(conn, workspace_id, comment or "")
     # A user who chooses the value that a project gave also takes it over.
     for column in (column for name, column in _SET_BY.items() if name in changes):
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, ids))
@@ -388,14 +409,19 @@ async def _to_columns(
 
 
 async def _find_mentioned(conn: Connection, workspace_id: UUID, comment: str) -> dict[UUID, str]:
-    """Return the members whom a comment names: in full, or by a part before the `@` that no other has."""
+    """Return the members whom a comment names: in full, or by a part before the `@` that no other has.
+
+    Under a limit to projects, that part is compared only with the members whom the author can see.
+    """
     if not (wanted := set(_MENTION.findall(comment.lower()))):
         return {}
     statement = select(members.c.id, members.c.subject).filter_by(workspace_id=workspace_id, removed_at=None)
-    known, found = await query.fetch_records(conn, statement), {}
+    visible, found = await query.fetch_records(conn, statement), {}
+    async with whole_workspace(conn):
+        everyone = await query.fetch_records(conn, statement)
     for name in wanted:
-        exact = [row for row in known if row["subject"].lower() == name]
-        rows = exact or [row for row in known if row["subject"].lower().partition("@")[0] == name]
+        exact = [row for row in everyone if row["subject"].lower() == name]
+        rows = exact or [row for row in visible if row["subject"].lower().partition("@")[0] == name]
         if rows[1:]:
             detail = f"'@{name}' matches several members. Write the whole address after the @."
             raise Invalid(detail, code="finding.mentions", fields={"comment": detail})

@@ -299,7 +299,7 @@ async def invite_member(
 ) -> MemberDetails:
     """Invite an email address to a workspace. An earlier invitation to that address stops working.
 
-    `project_ids` limits the member to these projects. Without it, a renewed invitation keeps its limit.
+    `project_ids` limits the member, as in `limit_member`. Without it, a renewed invitation keeps its limit.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).
@@ -371,8 +371,6 @@ async def limit_member(
         previous = await get_member(conn, workspace_id, member_id)
         caller.require_grantable(previous.scopes)
         member = await _set_projects(conn, previous, project_ids)
-    if project_ids is not None:
-        await conn.execute(_RELEASE_PROJECTS, workspace_id, member_id, list(project_ids))
     if member != previous:
         await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
     return member
@@ -535,6 +533,8 @@ async def _set_projects(
     conn: Connection, member: MemberDetails, project_ids: Collection[UUID] | None
 ) -> MemberDetails:
     await _update(conn, member, project_ids=None if project_ids is None else sorted(set(project_ids)))
+    if project_ids is not None:
+        await conn.execute(_RELEASE_PROJECTS, member.workspace_id, member.id, list(project_ids))
     return await get_member(conn, member.workspace_id, member.id)
 
 

@@ -164,7 +164,7 @@ UPDATE integrations SET wakeup_at = clock_timestamp() WHERE id = $1
 RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS now,
   is_probing OR failures >= $2 AS is_half_open,
   status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true) AS is_open,
-  coalesce(held_until > clock_timestamp(), false) AS is_held
+  coalesce(held_until > clock_timestamp(), false) AS is_held, filter ? 'scope' AS is_scoped
 """
 
 _CLAIM: Final = """
@@ -279,7 +279,8 @@ async def claim_deliveries(
         secrets_error = f"The integration's secrets cannot be read: {error.detail}"
     claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
     if endpoint["kind"] != IntegrationKind.WEBHOOK:
-        texts = await describe_events(conn, [_summarize(ref, each) for each in claimed], base_url)
+        events = [_summarize(ref, each) for each in claimed]
+        texts = await describe_events(conn, events, base_url, is_scoped=endpoint["is_scoped"])
         claimed = tuple(replace(each, text=text) for each, text in zip(claimed, texts, strict=True))
     if is_tracker:
         claimed = (replace(claimed[0], known=await tickets.begin_attempt(conn, ref, claimed[0].subject)),)

@@ -54,11 +54,17 @@ _ADVICE: Final = ("evidence", "remediation", "description")
 
 
 async def describe_events(
-    conn: Connection, events: Sequence[EventSummary], base_url: str = "", *, has_advice: bool = True
+    conn: Connection,
+    events: Sequence[EventSummary],
+    base_url: str = "",
+    *,
+    has_advice: bool = True,
+    is_scoped: bool = False,
 ) -> list[Message]:
     """Describe each event, with one query per kind of id. Links start with `base_url`.
 
-    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false.
+    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false. With
+    `is_scoped`, a message about a host or finding leaves out the run, whose name can show other hosts.
     """
     details: list[dict[str, Any]] = [{} for _ in events]
     for kind, select in _LOOKUPS.items():
@@ -75,6 +81,8 @@ async def describe_events(
         )
         if event.data.get("member_id"):  # The member may be limited to some of the finding's hosts.
             omitted = (*omitted, "hosts", "addresses", "url")
+        if is_scoped and event.type.startswith(("asset.", "vulnerability.")):
+            omitted = (*omitted, "run", "run_targets")
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}

@@ -20,20 +20,9 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.inventory.locations import of_host_sql
-from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT
+from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT, projects_of_sql
 
 TODAY_SQL: Final = "(statement_timestamp() AT TIME ZONE 'UTC')::date"
-
-
-def projects_of_sql(finding: str) -> str:
-    """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat.
-
-    Lists show it under the same projects: those of its open locations, or of all once it is closed.
-    """
-    return f"""SELECT m.project_id FROM finding_locations l, LATERAL (
-  SELECT project_id FROM project_assets
-  WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id OFFSET 0) m
-WHERE l.finding_id = {finding}.id AND (l.status = 'open' OR NOT {finding}.{IS_OPEN})"""
 
 
 def owner_sql(finding: str) -> str:

@@ -39,10 +39,10 @@ from runlane.db.tables import (
     schedules,
     vulnerabilities,
 )
-from runlane.inventory.projects.assignment import projects_of_sql
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets
+from runlane.inventory.triage import projects_of_sql
 
 QUOTA: Final = Quota("project", projects, 50)
 

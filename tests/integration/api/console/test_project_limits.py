@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
@@ -234,6 +235,16 @@ async def test_member_works_on_their_own_findings(api: ApiHarness, caller: Calle
     confirmed = (await caller.http.get("/v1/findings", params={"status": "confirmed"})).json()["items"]
     assert len(confirmed) == 3
     assert all("shop.acme.test" in each["hosts"] for each in confirmed)
+
+    # The filter, the policy and the check of an assignee agree that it has left a project where it is clear.
+    change = "UPDATE finding_locations SET status = $1, ended_at = $2 WHERE key = 'shared'"
+    await api.pool.execute(change, "resolved", datetime.now(UTC))
+    listed = await caller.http.get("/v1/findings", params={"project": "Shop"})
+    assert (finding in listed.text, teams.shared_id in listed.text) == (True, False)
+    assert (await shop.http.get(f"/findings/{teams.shared_id}")).status_code == 404
+    assigned = await caller.http.post(f"/v1/findings/{teams.shared_id}/triage", json={"assignee": OWN})
+    assert_problem(assigned, 422, "finding.assignee")
+    await api.pool.execute(change, "open", None)
 
     # Deleting their only project leaves them with nothing, not with everything.
     assert (await caller.http.delete(f"/v1/projects/{teams.own['project_id']}")).is_success

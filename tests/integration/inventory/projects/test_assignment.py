@@ -26,6 +26,8 @@ from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, open_delivery_harness
 from tests.support.console.client import signed_in, text_of
 from tests.support.factories import LOCATE_FINDINGS
+from tests.support.registry.importer import Importer
+from tests.support.scanner.scan_samples import json_lines, nuclei_result
 from tests.support.servers.smtp import serve_smtp
 
 pytestmark = pytest.mark.integration
@@ -179,6 +181,36 @@ async def test_old_and_new_findings_get_the_owner_and_count_their_days_from_toda
     assert [(each["actor"], each["changes"]) for each in timeline] == [(None, {"assignee": ANA})]
 
 
+@pytest.mark.slow
+async def test_imported_and_entered_findings_get_the_owner_and_a_due_date(
+    company: Company, api: ApiHarness
+) -> None:
+    await company.add_project("shop")
+    importer = Importer(api, company.caller)
+    entered = {"name": "Weak reset", "severity": "critical", "location": "https://a.shop.acme.test/reset"}
+    await importer.finish(await company.caller.http.post("/v1/findings", json=entered))
+    await importer.run(b"Title,Severity,Location\nOld library,low,b.shop.acme.test")
+    await importer.run(json_lines(nuclei_result("http://c.shop.acme.test/")))
+    await company.settle()
+
+    rows = await company.pool.fetch("SELECT id, severity FROM vulnerabilities")
+    assert len(rows) == 3
+    assert [await company.get_plan(row["id"]) for row in rows] == [(ANA, DAYS[row[1]]) for row in rows]
+
+
+async def test_renewed_invitation_to_other_projects_ends_the_ownership(company: Company) -> None:
+    http, invitation = company.caller.http, {"email": "dee@acme.test", "group": "analysts"}
+    (await http.post("/v1/members", json=invitation)).raise_for_status()
+    projects = [await company.add_project(name, "dee@acme.test") for name in ("shop", "blog")]
+    finding = await company.detect("shop")
+
+    (await http.post("/v1/members", json=invitation | {"projects": ["blog"]})).raise_for_status()
+    await company.settle()
+
+    owners = [(await http.get(f"/v1/projects/{each}")).json()["owner"] for each in projects]
+    assert (owners, await company.get_plan(finding)) == ([None, "dee@acme.test"], (None, 30))
+
+
 async def test_due_date_follows_the_severity_and_restarts_on_reopening(company: Company) -> None:
     await company.add_project("shop")
     finding = await company.detect("shop", severity="low")
@@ -308,6 +340,23 @@ async def test_ambiguous_mention_is_refused(company: Company) -> None:
 
     with pytest.raises(Invalid, match="'@ana' matches several members"):
         await company.triage(await company.detect("shop"), comment="@ana")
+
+
+async def test_short_mention_by_a_limited_member_ignores_other_teams(
+    company: Company, api: ApiHarness
+) -> None:
+    shop, blog = [await company.add_project(name, None) for name in ("shop", "blog")]
+    finding, twin = await company.detect("shop"), "ana@other.test"
+    async with company.pool.acquire() as conn, conn.transaction():
+        await members.save_member(conn, company.caller.workspace_id, twin, members.OPERATORS)
+    for name, project in ((CY, shop), (BO, blog), (twin, blog)):
+        await company.pool.execute("UPDATE members SET project_ids = $2 WHERE subject = $1", name, [project])
+
+    async with signed_in(api, company.caller.workspace_id, subject=CY) as console:
+        await console.submit(f"/findings/comment?ids={finding}", {"comment": f"@ana @bo @{twin}"})
+
+    events = [each for each in await company.read_events() if each.type == "vulnerability.mentioned"]
+    assert {each.data["member"] for each in events} == {ANA, twin}
 
 
 async def test_digests_and_summaries_keep_to_their_project_and_person(company: Company) -> None:
