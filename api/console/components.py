@@ -160,7 +160,7 @@ class Column:
 
     label: str
     value: str | Callable[[Any], object]
-    size: Literal["xs", "s", "m", "auto"] = "auto"
+    size: Literal["xxs", "xs", "s", "m", "auto"] = "auto"
     sort: str | None = None
     """The value of the `sort` parameter that puts the column in ascending order."""
 
@@ -322,6 +322,7 @@ class Chart(Block):
     headline: int
     shared_peak: int = 0
     """The value of a full-height bar, for charts that are compared."""
+    note: str = ""
 
     @property
     def peak(self) -> int:
@@ -381,8 +382,9 @@ def id_link(collection: str, resource_id: object) -> Link | None:
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
 
 
-def link_addresses(addresses: Iterable[object]) -> list[Link]:
-    return [Link(str(address), f"/inventory/addresses/{address}") for address in addresses]
+def link_addresses(addresses: Iterable[object], below: str = "") -> list[Link]:
+    """Link each address, except one that would repeat the host name that it is shown `below`."""
+    return [Link(str(each), f"/inventory/addresses/{each}") for each in addresses if str(each) != below]
 
 
 def run_tabs(run_id: object, *, is_scan: bool = True) -> list[Link]:

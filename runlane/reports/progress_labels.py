@@ -15,7 +15,8 @@ LABELS: Final = {
     "overdue": "Overdue",
 }
 EXPLANATION: Final = (
-    "Time to fix is the median of the fixes that a scan verified. Overdue findings count as not on time."
+    "Time to fix is the median of the fixes that a scan verified. Overdue findings count as not on time. "
+    "A reopened finding's age starts again."
 )
 
 

@@ -32,6 +32,8 @@ from api.dependencies import open_access
 from api.inventory.routes import list_findings
 from api.inventory.schemas import FindingQuery
 from api.schemas import Name, RequestModel
+from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
+from runlane.core.names import workspace_subject
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
 from runlane.knowledge.feeds import service as feeds
 from runlane.knowledge.feeds.model import FEEDS
@@ -139,6 +141,10 @@ async def load_feeds(context: Context) -> Form:
             raise invalid_fields({"feeds": f"Unknown feed {min(unknown)!r}. Select one of those shown."})
         async with context.platform() as platform:
             await feeds.request_update(platform.conn, body.feeds)
+            workspace_id, names = context.access.workspace_id, ", ".join(body.feeds)
+            subject = workspace_subject(workspace_id)
+            entry = AuditEntry(AuditAction.ADVISORY_SYNC, workspace_id, subject, None, value=names)
+            await record_audit(platform.conn, context.access.audit_context(None), entry)
         return Done("Loading has started.", "/advisories")
 
     text = (

@@ -120,11 +120,10 @@ async def list_findings(context: Context) -> View:
         groups = await rest.list_finding_groups(access, query)
         table = _group_table(groups.items, given)
         cursor, switch = groups.next, Link("List each finding", with_query("/findings", **given))
-    no_data = None if await has_cve_data(access.conn) else Notice(Link(NO_CVE_DATA, "/advisories"), "warn")
     return View(
         "Findings",
         [
-            no_data,
+            await warn_without_cve_data(context),
             await _filters(context, counts),
             table,
             Pager(cursor),
@@ -134,6 +133,11 @@ async def list_findings(context: Context) -> View:
         actions=["/findings/new", "/runs/import", with_query("/report", **given | {"status": query.status})],
         tabs=run_tabs(query.run),
     )
+
+
+async def warn_without_cve_data(context: Context) -> Notice | None:
+    is_loaded = await has_cve_data(context.access.conn)
+    return None if is_loaded else Notice(Link(NO_CVE_DATA, "/advisories"), "warn")
 
 
 def _totals(counts: FindingCounts, given: dict[str, object]) -> list[object]:

@@ -153,7 +153,7 @@ async def load_host_columns(
         Column(
             "Host",
             lambda row: Lines(
-                Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(addresses[row.id])
+                Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(addresses[row.id], row.value)
             ),
             sort="value",
         ),

@@ -1,12 +1,13 @@
 """Console pages for workspace members, invitations, sessions and permission groups."""
 
+from dataclasses import replace
 from functools import partial
 from typing import Final
 from uuid import UUID
 
 import pydantic
 
-from api.console.components import STATUS, Column, Link, Notice, Pager, Table, Text, View
+from api.console.components import STATUS, Column, Lines, Link, Notice, Pager, Table, Text, View
 from api.console.forms import REASON, Done, Field, Form
 from api.console.pages.keys import format_scopes, scopes_field
 from api.console.routing import Context, Reauthentication, action, page
@@ -58,6 +59,10 @@ class SecondFactorPolicyForm(ReasonRequest):
     is_required: bool = False
 
 
+def _describe_member(member: MemberDetails) -> Lines:
+    return Lines(member.subject, f"Invited by {', '.join(member.invited_by)}" if member.invited_by else None)
+
+
 @page("/members", Scope.WORKSPACE_ADMIN, "Members")
 async def list_members(context: Context) -> View:
     conn, workspace_id = context.access.conn, context.access.workspace_id
@@ -80,15 +85,12 @@ async def list_members(context: Context) -> View:
         return [f"/members/groups/{group.id}/{verb}" for verb in ("edit", "delete") if is_editable]
 
     member_columns = [
-        Column("Name", "subject"),
-        Column("Group", "group", "s"),
-        Column(
-            "Projects", lambda member: "All" if member.projects is None else member.projects or "None", "s"
-        ),
-        STATUS,
-        Column("2FA", "has_second_factor", "xs"),
-        Column("Invited by", "invited_by"),
-        Column("Last sign-in", lambda member: member.signed_in_at or "Never", "s"),
+        Column("Name", _describe_member),
+        Column("Group", "group", "xs"),
+        Column("Projects", lambda member: "All" if member.projects is None else member.projects or "None"),
+        replace(STATUS, size="xs"),
+        Column("2FA", "has_second_factor", "xxs"),
+        Column("Last sign-in", lambda member: member.signed_in_at or "Never", "xs"),
     ]
     group_columns = [Column("Name", "name", "m"), Column("Scopes", lambda group: format_scopes(group.scopes))]
     groups = await members.list_groups(conn, workspace_id)

@@ -22,6 +22,7 @@ from api.console.components import (
 )
 from api.console.formatting import plural, with_query
 from api.console.forms import validate
+from api.console.pages.findings import warn_without_cve_data
 from api.console.pages.inventory import (
     CERTIFICATE_COLUMNS,
     EXPIRY_WARNING_DAYS,
@@ -47,7 +48,9 @@ from api.statistics.routes import get_workspace_summary
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
+from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
+from runlane.inventory.projects.service import list_projects
 from runlane.workspaces.api_keys import Scope
 
 _MAX_COUNTED: Final = 100
@@ -70,11 +73,12 @@ async def show_overview(context: Context) -> View:
             new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
             overdue = await _load_overdue(context)
             blocks += [
+                await warn_without_cve_data(context),
                 summarize(summary),
                 *await load_recent_progress(context),
-                Row([await _load_worst_hosts(context), new]),
+                Row([overdue, new]),
+                Row([await _load_worst_hosts(context), await _load_certificates(context)]),
                 await _load_new_surface(context),
-                Row([await _load_certificates(context), overdue]),
             ]
         elif context.access.principal.is_limited:
             blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
@@ -93,7 +97,14 @@ async def show_overview(context: Context) -> View:
                 more=Link("All runs", "/runs"),
             )
         )
-    return View("Overview", blocks, actions=["/report", "/runs/new"])
+    limit = await _describe_limit(context) if context.access.principal.is_limited else None
+    return View("Overview", blocks, badges=[limit], actions=["/report", "/runs/new"])
+
+
+async def _describe_limit(context: Context) -> str | None:
+    access = context.access
+    projects = await list_projects(access.conn, access.workspace_id, PageRequest(MAX_LIMIT, sort="name"))
+    return f"Your projects: {', '.join(each.name for each in projects.items)}" if projects.items else None
 
 
 async def _load_worst_hosts(context: Context) -> Table:
@@ -140,7 +151,9 @@ async def _load_new_surface(context: Context) -> Row:
     first_seen = Column("First seen", "first_seen", "xs")
     host = Column(
         "Host",
-        lambda row: Lines(Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses)),
+        lambda row: Lines(
+            Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses, row.value)
+        ),
     )
     return Row(
         [
@@ -186,6 +199,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         for status, noun, text, filters in (
             ("affected", "finding", "exploited in the wild", {"exploited": "true"}),
             ("open", "critical finding", "to triage", {"status": "open", "severity": "critical"}),
+            ("overdue", "finding", "overdue", {"overdue": "true"}),
         ):
             if total := (await count_findings(access, validate(FindingFilters, filters))).total:
                 yield (

@@ -40,6 +40,7 @@ from runlane.workspaces.api_keys import Scope
 MAX_OVERVIEW_FINDINGS: Final = 10_000
 """Progress reads every finding, and the overview reloads on events. Above this, it only links to the page."""
 _PROJECTS_PER_PAGE: Final = 10
+_PROJECTS_NOTE: Final = "Findings on unowned hosts are in no row, and shared ones are in several."
 _PERIODS: Final = {str(days): f"Last {days} days" for days in (7, 30, 90, 365)}
 
 
@@ -84,7 +85,7 @@ async def show_progress(context: Context) -> View:
         ),
         *_summarize(progress, query.project),
         Table(by_severity, _build_columns("Severity"), title="By severity", note=EXPLANATION),
-        Table(by_project, _build_columns("Project"), title="By project", note="Projects can share findings."),
+        Table(by_project, _build_columns("Project"), title="By project", note=_PROJECTS_NOTE),
         Pager(str(end) if by_project and end < len(projects) else None),
         Row([Facts(progress.total.ages, "Age of open findings"), _describe_balance(progress.total)]),
     ]
@@ -120,7 +121,7 @@ def _summarize(progress: Progress, project: str | None) -> list[Block]:
     )
     peak, total = max(sum(each.values()) for each in (*opened.values(), *fixed.values())), progress.total
     return [
-        Chart(f"Open findings, last {days} days", remaining, total.open),
+        Chart(f"Open findings, last {days} days", remaining, total.open, note=_describe_trend(total)),
         Stats([Stat(LABELS[name], texts[name], path) for name, path in paths.items()]),
         Row(
             [
@@ -129,6 +130,12 @@ def _summarize(progress: Progress, project: str | None) -> list[Block]:
             ]
         ),
     ]
+
+
+def _describe_trend(figures: ProgressFigures) -> str:
+    if figures.open == figures.open_before:
+        return "as at the start"
+    return f"{'up' if figures.open > figures.open_before else 'down'} from {figures.open_before:,}"
 
 
 def _describe_balance(figures: ProgressFigures) -> Facts:

@@ -6,7 +6,21 @@ from uuid import UUID
 import pydantic
 from fastapi import Response
 
-from api.console.components import SEVERITIES, Block, Column, Facts, Link, Notice, Pager, Row, Table, View
+from api.console.components import (
+    SEVERITIES,
+    Block,
+    Column,
+    Facts,
+    Link,
+    Notice,
+    Pager,
+    Row,
+    Severity,
+    Stat,
+    Stats,
+    Table,
+    View,
+)
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
 from api.console.pages.integrations import CHANNEL_COLUMNS
@@ -15,8 +29,8 @@ from api.console.pages.schedules import SCHEDULE_COLUMNS
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.integrations.routes import list_integrations
-from api.inventory.routes import list_hosts
-from api.inventory.schemas import InventoryQuery
+from api.inventory.routes import count_findings, list_hosts
+from api.inventory.schemas import FindingFilters, InventoryQuery
 from api.projects import routes as rest
 from api.projects.schemas import Days, NewProject, Owner, Project, ProjectDetail, ProjectName, ProjectPatch
 from api.schedules.routes import get_schedule
@@ -113,6 +127,20 @@ async def _load_hosts(context: Context, title: str, empty: str, **filters: str) 
     )
 
 
+async def _load_totals(context: Context, project_id: UUID) -> Stats | None:
+    if not context.can(Scope.INVENTORY_READ):
+        return None
+    counts = await count_findings(context.access, validate(FindingFilters, {"project": str(project_id)}))
+    path = with_query("/findings", project=project_id)
+    severities = [
+        Stat(Severity(name), counts.severity.get(name, 0), f"{path}&severity={name}")
+        for name in SEVERITIES
+        if name != "info"
+    ]
+    overdue = Stat("Overdue", counts.overdue, f"{path}&overdue=true")
+    return Stats([Stat("Open", counts.total, path), *severities, overdue])
+
+
 async def _load_links(context: Context, project: ProjectDetail) -> list[Block]:
     """Return the sections for the schedules and channels, as far as the member may see them."""
     access, blocks = context.access, list[Block]()
@@ -159,14 +187,17 @@ def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
 async def list_projects(context: Context) -> View:
     found = await rest.list_projects(context.access, context.query(PageQuery))
     columns = [
-        Column("Project", lambda project: Link(project.name, f"/projects/{project.id}"), sort="name"),
-        Column("Owner", lambda project: project.owner or "Nobody"),
+        Column("Project", lambda project: Link(project.name, f"/projects/{project.id}"), "m", sort="name"),
+        Column("Owner", lambda project: project.owner or "Nobody", "m"),
         Column("Days to fix", _describe_days),
-        Column("Created", "created_at", "s", sort="created_at"),
+        Column("Created", "created_at", "xs", sort="created_at"),
     ]
     empty = "No projects yet. A project gives one team's findings an owner and a due date."
     table = Table(
-        found.items, columns, empty=empty, actions=lambda project: [f"/findings?project={project.id}"]
+        found.items,
+        columns,
+        empty=empty,
+        actions=lambda project: [f"{path}?project={project.id}" for path in ("/progress", "/findings")],
     )
     unowned = await _load_hosts(
         context, "Unowned hosts", "No known host is outside a project.", unowned="true"
@@ -186,12 +217,13 @@ async def show_project(context: Context, project_id: UUID) -> View:
     empty = "No hosts yet. Matching ones are added in the background."
     blocks = [
         None if project.owner else Notice("This project has no owner, so it assigns no findings.", "warn"),
+        await _load_totals(context, project_id),
         Row([Facts(settings, "Responsibility"), Facts(rules, "Rules")]),
         *await _load_links(context, project),
         await _load_hosts(context, "Hosts", empty, project=str(project_id)),
     ]
     actions = [f"/projects/{project_id}/{verb}" for verb in ("delete", "edit")]
-    actions += [f"{path}?project={project_id}" for path in ("/report", "/findings")]
+    actions += [f"{path}?project={project_id}" for path in ("/report", "/progress", "/findings")]
     return View(project.name, blocks, badges=[plural(project.hosts, "host")], actions=actions)
 
 
@@ -204,9 +236,8 @@ async def create_project(context: Context) -> Form:
         return Done("Project created.", f"/projects/{project.id}")
 
     rules = [Field(kind, *texts) for kind, texts in _RULES.items() if kind is not RuleKind.TARGET]
-    return Form(
-        _TEXT, submit, model=ProjectForm, fields=[Field("name"), *rules, *await _load_setting_fields(context)]
-    )
+    owner, *settings = await _load_setting_fields(context)
+    return Form(_TEXT, submit, model=ProjectForm, fields=[Field("name"), owner, *rules, *settings])
 
 
 @action("/projects/{project_id:uuid}/edit", Scope.TARGETS_WRITE, "Edit")
@@ -218,8 +249,9 @@ async def edit_project(context: Context, project_id: UUID) -> Form:
         await rest.update_project(context.access, project_id, changes, Response(), body.etag)
 
     fields = [Field("version", kind="hidden", default=project.version), Field("name", default=project.name)]
-    fields += [Field(kind, *_RULES[kind], default=values) for kind, values in _get_rules(project).items()]
-    fields += await _load_setting_fields(context, project)
+    rules = [Field(kind, *_RULES[kind], default=values) for kind, values in _get_rules(project).items()]
+    owner, *settings = await _load_setting_fields(context, project)
+    fields += [owner, *rules, *settings]
     return Form(_TEXT, submit, "Project saved.", model=ProjectForm, fields=fields, button="Save")
 
 

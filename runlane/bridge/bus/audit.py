@@ -56,6 +56,7 @@ class AuditAction(StrEnum):
     ADVISORY_PATCH = "advisory.patch"
     ADVISORY_PROCESS = "advisory.process"
     ADVISORY_REMOVE = "advisory.remove"
+    ADVISORY_SYNC = "advisory.sync"
     LANE_PAUSE = "lane.pause"
     LANE_RESUME = "lane.resume"
     MEMBER_PASSWORD_SET = "member.password_set"  # noqa: S105

@@ -58,7 +58,7 @@ CONTENT: Final = {
     "/integrations": "Active SIEM",
     "/integrations/{integration_id}": "https://siem.example.com/hook",
     "/integrations/deliveries/{delivery_id}": "Next attempt",
-    "/members": "bo@acme.test analysts All ○ Invited",
+    "/members": "bo@acme.test Invited by test (key) analysts All ○ Invited",
     "/members/sessions": "bo@acme.test",
     "/keys": "CI pipeline",
     "/audit": f"member.sign_in {MEMBER}",

@@ -28,7 +28,7 @@ async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
         ids["service_id"],
     )
     await api.pool.execute("UPDATE vulnerabilities SET due_on = '2020-01-01' WHERE severity = 'medium'")
-    worst, new, hosts, ports, certificates, overdue = (
+    overdue, new, worst, certificates, hosts, ports = (
         [row.css("a")[0].text() for row in table.css("tr")]
         for table in select(await console.open("/"), ".row tbody")
     )

@@ -167,6 +167,8 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
         assert "Ask an operator to load it." in text_of(await member.open("/advisories"))
         assert (await member.http.get("/advisories/sync")).status_code == 403
         assert "is being loaded" in text_of(await console.submit("/advisories/sync", {"feeds": "nvd"}))
+        audited = "SELECT data ->> 'value' FROM outbox WHERE data ->> 'action' = 'advisory.sync'"
+        assert await api.pool.fetchval(audited) == "nvd"
         item_id = await api.pool.fetchval("SELECT item_id FROM feeds")
         await caller.http.post(f"/v1/work-items/{item_id}/cancel")
         assert "NVD ✕ Failed It was cancelled." in text_of(await console.open("/advisories"))

@@ -209,6 +209,7 @@ async def test_no_route_shows_or_changes_anything_of_another_project(api: ApiHar
 async def test_member_works_on_their_own_findings(api: ApiHarness, caller: Caller, teams: Teams) -> None:
     shop, finding = teams.shop, teams.own["finding_id"]
     assert "3 findings" in text_of(await shop.open("/findings"))
+    assert text_of(await shop.open("/"), ".badges").lower() == "your projects: shop"
     assert "Critical 1 High 0 Medium 0 Low 2 Hosts 1 Services 2" in text_of(await shop.open("/"), ".stats")
     for path in ("/", "/progress"):
         assert "Open findings, last 30 days 3 " in text_of(await shop.open(path))
@@ -271,7 +272,7 @@ async def test_console_invites_a_member_to_a_project(caller: Caller, console: Co
     await console.submit("/members/invite", {"email": OWN, "projects": project_id})
 
     listed = await console.open("/members")
-    assert f"{OWN} viewers Shop, EU" in text_of(listed)
+    assert f"{OWN} Invited by ana@acme.test viewers Shop, EU" in text_of(listed)
     path = [link for link in links_of(listed) if "/projects" in link and "/members" in link][-1]
     assert form_values(await console.open(path))["projects"] == [project_id]
 

@@ -248,6 +248,8 @@ async def check_totals(story: Story, folder: Path) -> None:
         assert "exploited" not in text_of(overview, ".alerts")
         assert "High 4" in text_of(overview, ".stats")
         assert "Open findings, last 30 days 4" in text_of(overview)
+        assert "2 findings overdue" in text_of(overview, ".alerts")
+        assert "last 90 days 4 up from 0" in text_of(await console.open("/progress?days=90"))
         assert re.match(r"4 findings .* and 1 possible", text_of(await console.open("/findings"), ".badges"))
         assert "shop 1 2 2 3 20 days 33% 3 days 1" in text_of(await console.open("/progress?days=90"))
         scales = re.findall(r"Scale 0 to (\d+)", text_of(await console.open("/progress?days=90"), ".row"))
