@@ -55,6 +55,7 @@ from runlane.core.errors import Defect, Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import integrations
+from runlane_sdk.event_filter import EventFilter
 
 LEASE: Final = timedelta(seconds=60)
 """How long a sender owns a claimed delivery. Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
@@ -164,7 +165,7 @@ UPDATE integrations SET wakeup_at = clock_timestamp() WHERE id = $1
 RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS now,
   is_probing OR failures >= $2 AS is_half_open,
   status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true) AS is_open,
-  coalesce(held_until > clock_timestamp(), false) AS is_held, filter ? 'scope' AS is_scoped
+  coalesce(held_until > clock_timestamp(), false) AS is_held, filter
 """
 
 _CLAIM: Final = """
@@ -280,7 +281,8 @@ async def claim_deliveries(
     claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
     if endpoint["kind"] != IntegrationKind.WEBHOOK:
         events = [_summarize(ref, each) for each in claimed]
-        texts = await describe_events(conn, events, base_url, is_scoped=endpoint["is_scoped"])
+        scope = EventFilter.model_validate(endpoint["filter"]).scope
+        texts = await describe_events(conn, events, base_url, scope=scope)
         claimed = tuple(replace(each, text=text) for each, text in zip(claimed, texts, strict=True))
     if is_tracker:
         claimed = (replace(claimed[0], known=await tickets.begin_attempt(conn, ref, claimed[0].subject)),)

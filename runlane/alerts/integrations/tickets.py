@@ -150,6 +150,9 @@ async def request_ticket(
     finding = await get_finding(conn, workspace_id, finding_id)
     integration = _choose_tracker(await list_offered_trackers(conn, workspace_id, finding_id), tracker)
     if is_limited(conn):
+        if link and not integration.filter.scope:  # Runlane would comment on the ticket, and close it.
+            detail = f"{integration.name} has the tickets of all teams. Ask an administrator to link {link}."
+            raise Invalid(detail, code="ticket.link", fields={"link": detail})
         async with whole_workspace(conn):
             return await request_ticket(conn, workspace_id, finding_id, audit, str(integration.id), link)
     if not link and finding.status not in (*OPEN_STATUSES, FindingStatus.UNREACHABLE):

@@ -17,12 +17,16 @@ from runlane.alerts.messages.model import (
     Message,
     describe,
 )
-from runlane.bridge.events import Envelope
+from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity
+from runlane.bridge.events.filters import EventFacts
 from runlane.core.hosts import format_endpoint
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.connection import Connection
-from runlane.inventory.locations import affected_sql
+from runlane.inventory.event_filters import locate_events
+from runlane.inventory.locations import MAX_LISTED, affected_sql
+from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.scope import Scope
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
@@ -50,6 +54,13 @@ _BY_IDS: Final = """
 SELECT u.workspace_id, u.id, found.* FROM unnest($1::uuid[], $2::uuid[]) AS u (workspace_id, id)
 CROSS JOIN LATERAL ({} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
 """
+_SHARING_HOSTS: Final = """
+SELECT DISTINCT ON (a.value) a.id, a.value, l.url, a.id = v.asset_id AS has_evidence
+FROM vulnerabilities v, LATERAL (
+  SELECT asset_id, url FROM finding_locations WHERE finding_id = v.id UNION SELECT v.asset_id, v.url) l,
+  LATERAL (SELECT id, value FROM assets WHERE id = l.asset_id OFFSET 0) a
+WHERE v.workspace_id = $1 AND v.id = $2 ORDER BY a.value, l.url
+"""
 _ADVICE: Final = ("evidence", "remediation", "description")
 
 
@@ -59,12 +70,12 @@ async def describe_events(
     base_url: str = "",
     *,
     has_advice: bool = True,
-    is_scoped: bool = False,
+    scope: Scope | None = None,
 ) -> list[Message]:
     """Describe each event, with one query per kind of id. Links start with `base_url`.
 
-    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false. With
-    `is_scoped`, a message about a host or finding leaves out the run, whose name can show other hosts.
+    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false. For a receiver
+    with a `scope`, a message about a host or finding shows no host outside it, and so not the run either.
     """
     details: list[dict[str, Any]] = [{} for _ in events]
     for kind, select in _LOOKUPS.items():
@@ -74,6 +85,8 @@ async def describe_events(
             by_key = {(row["workspace_id"], row["id"]): dict(row) for row in rows}
             for key, found in zip(keys, details, strict=True):
                 found.update(by_key.get(key, {}))
+    if scope:
+        await _keep_in_scope(conn, scope, events, details)
     messages = []
     for event, found in zip(events, details, strict=True):
         omitted: tuple[str, ...] = (
@@ -81,7 +94,7 @@ async def describe_events(
         )
         if event.data.get("member_id"):  # The member may be limited to some of the finding's hosts.
             omitted = (*omitted, "hosts", "addresses", "url")
-        if is_scoped and event.type.startswith(("asset.", "vulnerability.")):
+        if scope and event.type.startswith(("asset.", "vulnerability.")):
             omitted = (*omitted, "run", "run_targets")
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
@@ -94,6 +107,27 @@ async def describe_events(
                     del fields[name]
         messages.append(describe(event, fields, base_url))
     return messages
+
+
+async def _keep_in_scope(
+    conn: Connection, scope: Scope, events: Sequence[EventSummary], details: Sequence[dict[str, Any]]
+) -> None:
+    """Rewrite the `details` of findings that hosts inside and outside the scope share."""
+    for event, found in zip(events, details, strict=True):
+        rows = await conn.fetch(_SHARING_HOSTS, event.workspace_id, _get_id(event, "vulnerability"))
+        if len(rows) < 2:
+            continue
+        facts = [
+            EventFacts(event.workspace_id, event.type, Severity.INFO, data={"asset_id": row["id"]})
+            for row in rows
+        ]
+        await locate_events(conn, event.workspace_id, [EventFilter(scope=scope)], facts)
+        own = {row["value"]: row for row, each in zip(rows, facts, strict=True) if each.scopes}
+        if 0 < len(own) < len(rows):
+            host = found["host"] if found.get("host") in own else next(iter(own))
+            found |= {"host": host, "hosts": list(own)[:MAX_LISTED], "addresses": None}
+            if not any(row["has_evidence"] for row in own.values()):
+                found |= {"url": own[host]["url"], "evidence": None}
 
 
 async def load_titles(conn: Connection, events: Sequence[Envelope]) -> dict[UUID, str]:

@@ -1,5 +1,6 @@
 """Members who are limited to projects. New routes are covered automatically."""
 
+import re
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -14,6 +15,8 @@ from starlette.routing import Route
 
 from api.console.app import load_routes
 from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
+from runlane.alerts.integrations.sender import claim_deliveries
+from runlane.alerts.messages.model import TICKET_REQUESTED
 from runlane.bridge.bus import checkpoints, outbox
 from runlane.db.connection import Pool
 from runlane.db.project_limits import limit_to_projects, whole_workspace
@@ -307,3 +310,23 @@ async def test_limit_survives_an_error_in_the_whole_workspace(api: ApiHarness, c
             with pytest.raises(asyncpg.InsufficientPrivilegeError):
                 async with conn.transaction():
                     await conn.execute(statement)
+
+
+async def test_ticket_of_a_shared_finding_shows_only_the_team_s_host(
+    api: ApiHarness, caller: Caller, teams: Teams
+) -> None:
+    for name, tracker in (("shop.acme.test", "Shop tracker"), ("ci.acme.test", "Zebra tracker")):
+        path = f"/v1/findings/{teams.shared_id}/tickets"
+        assert (await caller.http.post(path, json={"integration": tracker})).is_success
+        tracker_id = await api.pool.fetchval("SELECT id FROM integrations WHERE name = $1", tracker)
+        async with api.pool.acquire() as conn, conn.transaction():
+            await conn.execute("DELETE FROM deliveries WHERE type <> $1", TICKET_REQUESTED)
+            batch = await claim_deliveries(conn, tracker_id, api.app.state.resources.keyring)
+        assert batch
+        assert set(re.findall(r"\w+\.acme\.test", str(batch.deliveries[0].text))) == {name}
+
+    shared = {"kind": "github", "name": "All", "config": {"repository": "a/b"}, "secrets": {"token": "t"}}
+    assert (await caller.http.post("/v1/integrations", json=shared)).is_success
+    path = f"/findings/{teams.shared_id}/ticket"
+    refused = await teams.shop.submit(path, {"integration": "All", "link": "7"})
+    assert "Ask an administrator to link 7" in text_of(refused)
