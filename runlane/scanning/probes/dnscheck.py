@@ -256,7 +256,7 @@ TOOL: Final = Tool(
     "dnscheck",
     Category.VULNERABILITIES,
     FanOut.HOSTS,
-    Probe(run_job, SELECTION_OPTIONS, uses_uvloop=True),
+    Probe(run_job, SELECTION_OPTIONS),
     lab=Expectation("that a zone transfer is refused", "open-zone-transfer", target={"host": "lab.test"}),
     timeout_s=120,
     parallelism=25,

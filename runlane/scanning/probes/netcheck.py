@@ -408,7 +408,7 @@ TOOL: Final = Tool(
     "netcheck",
     Category.VULNERABILITIES,
     FanOut.SERVICES,
-    Probe(run_job, {**CHECK_OPTIONS, "authorities": AUTHORITIES}, uses_uvloop=True),
+    Probe(run_job, {**CHECK_OPTIONS, "authorities": AUTHORITIES}),
     lab=Expectation(
         "that the mail server confirms no user names",
         "smtp-user-enumeration",
