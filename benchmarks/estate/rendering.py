@@ -26,6 +26,7 @@ def headline(document: Document) -> str:
     week = document["changes"]
     day = {key: _total(week, key) / len(week["scans"]) for key in ("requests", "cpu_s", "wall_s")}
     day["growth_bytes"] = sum(week["growth_bytes_by_table"].values()) / len(week["scans"])
+    day["sites"] = round(_total(week, "sites") / len(week["scans"]))
     missed = {tuple(weakness) for scan in week["scans"] for weakness in scan["missed"]}
     scans = {
         "First scan": document["first"],
