@@ -63,7 +63,12 @@ async def get(estate: Estate, path: str, **params: Any) -> Any:
 
 
 async def report(estate: Estate, **params: Any) -> Any:
-    return await get(estate, "report", format="json", **params) | {"generated_at": None}
+    """Return a report without the two values that are read from the clock."""
+    document = await get(estate, "report", format="json", **params)
+    if progress := (document["overview"] or {}).get("progress"):
+        for figures in (progress["total"], *progress["severities"].values()):
+            figures["median_age_days"] = figures["median_age_days"] is not None
+    return document | {"generated_at": None}
 
 
 async def sweep_jobs(sweeps: SweepHarness) -> SweepCounts:
