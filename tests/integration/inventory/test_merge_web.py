@@ -15,7 +15,7 @@ URL = "SELECT * FROM urls WHERE workspace_id = $1 AND url = $2"
 TLS = {
     "version": "TLSv1.3",
     "san": ["app.lab.test"],
-    "not_after": "2027-01-01T00:00:00+00:00",
+    "not_after": "2099-01-01T00:00:00+00:00",
     "sha256": "ab" * 32,
     "self_signed": True,
 }
@@ -99,7 +99,7 @@ async def test_full_response_is_stored_with_the_run(merge_harness: MergeHarness)
     assert row["response"]["headers"] == {"x-a": "b"}
     assert row["response"]["redirects"] == redirects
     assert row["response"]["tls"]["sha256"] == "ab" * 32
-    assert (await merge_harness.row(SERVICE))["tls"]["not_after"] == "2027-01-01T00:00:00+00:00"
+    assert (await merge_harness.row(SERVICE))["tls"]["not_after"] == "2099-01-01T00:00:00+00:00"
 
 
 async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harness: MergeHarness) -> None:

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
+from temporalio.api.workflowservice.v1 import ListScheduleMatchingTimesRequest
 from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 from temporalio.service import RPCError
 
@@ -71,28 +72,32 @@ async def test_temporal_fires_at_the_listed_times_except_in_a_skipped_hour(
     schedule_harness: ScheduleHarness,
 ) -> None:
     cases: list[tuple[dict[str, object], datetime]] = [
-        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 3, 26, tzinfo=UTC)),
-        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 10, 29, tzinfo=UTC)),
-        ({"cron": "*/20 1,2 * * *", "time_zone": "America/New_York"}, datetime(2027, 11, 7, tzinfo=UTC)),
-        ({"cron": "*/45 5-7/2 * */2 sun,wed"}, datetime(2027, 12, 1, tzinfo=UTC)),
-        ({"every_s": 5400}, datetime(2027, 12, 1, tzinfo=UTC)),
+        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2024, 3, 29, tzinfo=UTC)),
+        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2024, 10, 25, tzinfo=UTC)),
+        ({"cron": "*/20 1,2 * * *", "time_zone": "America/New_York"}, datetime(2024, 11, 3, tzinfo=UTC)),
+        ({"cron": "*/45 5-7/2 * */2 sun,wed"}, datetime(2024, 12, 1, tzinfo=UTC)),
+        ({"every_s": 5400}, datetime(2024, 12, 1, tzinfo=UTC)),
     ]
     plain = {"time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
     for spec, start_at in cases:
         schedule = await schedule_harness.create(f"fires {uuid4()}")
         await schedule_harness.relay()
         timing = parse_timing(plain | spec, UUID(schedule))
-        request = replace(
-            await schedule_harness.describe(schedule), spec=replace(build_spec(timing), start_at=start_at)
-        )
+        request = replace(await schedule_harness.describe(schedule), spec=build_spec(timing))
         handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
         await schedule_harness.client.create_schedule(handle.id, request)
-        temporal_times = (await handle.describe()).info.next_action_times
+        query = ListScheduleMatchingTimesRequest(
+            namespace=schedule_harness.client.namespace, schedule_id=handle.id
+        )
+        query.start_time.FromDatetime(start_at - timedelta(seconds=1))
+        query.end_time.FromDatetime(start_at + timedelta(days=45))
+        matches = await schedule_harness.client.workflow_service.list_schedule_matching_times(query)
         await handle.delete()
 
+        temporal_times = [each.ToDatetime(UTC) for each in matches.start_time]
         delivered = {timing.normalize(due_at) for due_at in temporal_times}
         listed = timing.next_firings(start_at - timedelta(seconds=1), len(temporal_times) + 1)
-        left_to_reconciliation = {datetime(2027, 3, 28, 1, 30, tzinfo=UTC)}
+        left_to_reconciliation = {datetime(2024, 3, 31, 1, 30, tzinfo=UTC)}
         assert {due_at for due_at in listed if due_at <= max(delivered)} - left_to_reconciliation == delivered
 
 

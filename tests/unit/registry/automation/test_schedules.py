@@ -56,21 +56,21 @@ def test_cron_expression_fires_when_all_fields_match(cron: str, first: str, seco
 @pytest.mark.parametrize(
     ("cron", "zone", "expected"),
     [
-        ("30 2 * * *", "Europe/Berlin", "03-27T02:30+01 03-28T03:30+02 03-29T02:30+02"),
-        ("30 2 * * *", "Europe/Berlin", "10-30T02:30+02 10-31T02:30+02 11-01T02:30+01"),
-        ("30 1 * * *", "America/New_York", "11-06T01:30-04 11-07T01:30-04 11-08T01:30-05"),
-        ("0,30 2 * * *", "Europe/Berlin", "03-27T02:30+01 03-28T03:00+02 03-28T03:30+02"),
-        ("30 2,3 * * *", "Europe/Berlin", "03-27T03:30+01 03-28T03:30+02 03-29T02:30+02"),
-        ("@daily", "America/Havana", "03-13T00:00-05 03-14T01:00-04 03-15T00:00-04"),
-        ("0,30 23 * * *", "America/Nuuk", "03-26T23:30-02 03-28T00:00-01 03-28T00:30-01"),
-        ("15 2 * * *", "Australia/Lord_Howe", "10-02T02:15+10:30 10-03T02:45+11 10-04T02:15+11"),
-        ("30 * * * *", "Europe/Berlin", "10-31T01:30+02 10-31T02:30+02 10-31T02:30+01 10-31T03:30+01"),
-        ("30 * * * *", "Europe/Berlin", "03-28T01:30+01 03-28T03:30+02 03-28T04:30+02"),
+        ("30 2 * * *", "Europe/Berlin", "03-30T02:30+01 03-31T03:30+02 04-01T02:30+02"),
+        ("30 2 * * *", "Europe/Berlin", "10-26T02:30+02 10-27T02:30+02 10-28T02:30+01"),
+        ("30 1 * * *", "America/New_York", "11-02T01:30-04 11-03T01:30-04 11-04T01:30-05"),
+        ("0,30 2 * * *", "Europe/Berlin", "03-30T02:30+01 03-31T03:00+02 03-31T03:30+02"),
+        ("30 2,3 * * *", "Europe/Berlin", "03-30T03:30+01 03-31T03:30+02 04-01T02:30+02"),
+        ("@daily", "America/Havana", "03-09T00:00-05 03-10T01:00-04 03-11T00:00-04"),
+        ("0,30 23 * * *", "America/Nuuk", "03-29T23:30-02 03-31T00:00-01 03-31T00:30-01"),
+        ("15 2 * * *", "Australia/Lord_Howe", "10-05T02:15+10:30 10-06T02:45+11 10-07T02:15+11"),
+        ("30 * * * *", "Europe/Berlin", "10-27T01:30+02 10-27T02:30+02 10-27T02:30+01 10-27T03:30+01"),
+        ("30 * * * *", "Europe/Berlin", "03-31T01:30+01 03-31T03:30+02 03-31T04:30+02"),
     ],
 )
 def test_clock_change_neither_skips_nor_doubles_a_firing(cron: str, zone: str, expected: str) -> None:
     schedule = timing(cron=cron, time_zone=zone)
-    times = [local(f"2027-{text}") for text in expected.split()]
+    times = [local(f"2024-{text}") for text in expected.split()]  # Future clock changes can still be moved.
 
     assert schedule.next_firings(times[0] - timedelta(seconds=1), len(times)) == times
     assert [schedule.normalize(each) for each in times] == times

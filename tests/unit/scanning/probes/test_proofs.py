@@ -22,6 +22,7 @@ from runlane.scanning.tools.redaction import mask_command, redact_record, redact
 from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
 from tests.support.scanner.reproduction import find_unproven
+from tests.support.servers.daemons import require_program
 
 CHECKS = builtin_checks()
 MISSING = page("Not found", status=404)
@@ -191,6 +192,7 @@ def test_transcript_is_masked_before_it_leaves_the_worker() -> None:
 
 
 async def test_command_of_a_fixed_site_shows_no_weakness() -> None:
+    require_program("curl")
     replies = {"/.git/HEAD": Reply(b"ref: refs/heads/main")}
     async with serve_http(lambda request: replies.get(request.target, MISSING)) as server:
         target = {"host": server.host, "port": server.port, "tls": False}
