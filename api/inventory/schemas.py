@@ -150,6 +150,7 @@ class Service(_HostEntry):
     other_hosts: list[str] = Field(
         description="Up to 100 other hosts that reach it. HTTP and TLS have an entry per name instead."
     )
+    has_more_hosts: bool = Field(description="Whether `other_hosts` is incomplete. `per_host` lists all.")
 
 
 class HttpRedirect(ResponseModel):
@@ -212,6 +213,7 @@ class Finding(_HostEntry):
     hosts: list[str] = Field(description="The affected names and addresses that were scanned, up to 100.")
     host_count: int
     addresses: list[str] = Field(description="The addresses on which they are affected, up to 100.")
+    address_count: int
     url: str | None
     port: int | None
     protocol: str | None

@@ -235,16 +235,19 @@ def _describe_coverage(report: Json) -> Iterator[str]:
 
 def _describe_location(finding: Json, scanned: set[object]) -> str:
     """Add a finding's addresses and other hosts to its location, the `scanned` hosts first."""
-    addresses = [each for each in get_field(finding, "addresses", list[str]) if each != finding["host"]]
+    listed = get_field(finding, "addresses", list[str])
+    addresses = [each for each in listed if each != finding["host"]]
     hosts = get_field(finding, "hosts", list[str])
     others = [each for each in hosts if each != finding["host"] and each not in addresses]
     others.sort(key=lambda each: each not in scanned)
     unlisted = get_field(finding, "host_count", int) - len(hosts)
-    return _annotate(finding["location"], ("on", addresses, 0), ("also", others, unlisted))
+    unlisted_addresses = get_field(finding, "address_count", int) - len(listed)
+    return _annotate(finding["location"], ("on", addresses, unlisted_addresses), ("also", others, unlisted))
 
 
 def _describe_hosts(service: Json) -> str:
-    return _annotate(service["host"], ("also", get_field(service, "other_hosts", list[str]), 0))
+    text = _annotate(service["host"], ("also", get_field(service, "other_hosts", list[str]), 0))
+    return f"{text} and more" if service["has_more_hosts"] else text
 
 
 def _annotate(subject: object, *lists: tuple[str, Sequence[str], int]) -> str:

@@ -27,6 +27,7 @@ from runlane.inventory.upserts import to_json
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_LISTED: Final = 100
+"""The hosts or addresses that a finding or service names, unless it is read with `all_hosts`."""
 """Hosts and addresses that a finding lists."""
 
 ANY_NAME: Final = r"'\x'::bytea"
@@ -117,19 +118,21 @@ def finding_sql(location: str) -> str:
     return f"LATERAL (SELECT * FROM vulnerabilities WHERE id = {location}.finding_id OFFSET 0)"
 
 
-def affected_sql(finding: str) -> dict[str, str]:
-    """Build SQL expressions for the `hosts`, `host_count` and `addresses` of the finding with this alias.
+def affected_sql(finding: str, *, all_hosts: bool = False) -> dict[str, str]:
+    """Build SQL expressions for the `hosts` and `addresses` of the finding with this alias, and their counts.
 
     They cover its open locations, or all of them once none is open.
     """
+    limit = "ALL" if all_hosts else MAX_LISTED
     rows = f"""FROM (SELECT asset_id, address FROM finding_locations WHERE finding_id = {finding}.id
   ORDER BY status <> 'open' FETCH FIRST ROW WITH TIES) l"""
     return {
         "hosts": f"""ARRAY(SELECT DISTINCT (SELECT value FROM assets h WHERE h.id = l.asset_id) {rows}
-  ORDER BY 1 LIMIT {MAX_LISTED})""",
+  ORDER BY 1 LIMIT {limit})""",
         "host_count": f"(SELECT count(DISTINCT l.asset_id) {rows})",
         "addresses": f"""ARRAY(SELECT host(l.address) {rows} WHERE l.address IS NOT NULL
-  GROUP BY l.address ORDER BY l.address LIMIT {MAX_LISTED})""",
+  GROUP BY l.address ORDER BY l.address LIMIT {limit})""",
+        "address_count": f"(SELECT count(DISTINCT l.address) {rows})",
     }
 
 

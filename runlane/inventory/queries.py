@@ -58,6 +58,8 @@ _SEARCHED: Final = frozenset(
     {"addresses", "address", "url", "name", "check_id", "cve", "title", "banner", "product", "server"}
 )
 
+_NO_LIMIT: Final = 2**31 - 1
+
 UNASSIGNED: Final = "none"
 
 ASSET_ORDERS: Final[Orders] = {
@@ -191,6 +193,7 @@ class ServiceRow(_EntryRow):
     closed_at: datetime | None
     other_hosts: list[str]
     """The first `locations.MAX_LISTED` other hosts that reach it, unless it speaks HTTP or TLS."""
+    has_more_hosts: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +232,7 @@ class FindingRow(_EntryRow):
     """The first `locations.MAX_LISTED` of the affected hosts. `addresses` has the same limit."""
     host_count: int
     addresses: list[str]
+    address_count: int
     url: str | None
     port: int | None
     protocol: str | None
@@ -334,26 +338,32 @@ async def list_services(
     page: PageRequest,
     *,
     per_host: bool = False,
+    all_hosts: bool = False,
 ) -> Page[ServiceRow]:
     """List each site, and each other service under its first matching host, or else `per_host`."""
     statement = select_services(
-        workspace_id, await resolve_filter(conn, workspace_id, filters), per_host=per_host
+        workspace_id,
+        await resolve_filter(conn, workspace_id, filters),
+        per_host=per_host,
+        all_hosts=all_hosts,
     )
     if (page.sort or "").endswith("certificate_expiry"):
         statement = statement.where(asset_services.c.tls_not_after.is_not(None))
     return await fetch_page(conn, statement, SERVICE_ORDERS, page, ServiceRow)
 
 
-def select_services(workspace_id: UUID, filters: InventoryFilter, *, per_host: bool = False) -> Statement:
+def select_services(
+    workspace_id: UUID, filters: InventoryFilter, *, per_host: bool = False, all_hosts: bool = False
+) -> Statement:
     """Build the unordered query for `list_services`. The filter must be resolved."""
     conditions = _conditions(asset_services, workspace_id, filters)
     if not filters.include_gone:
         conditions.append(asset_services.c.closed_at.is_(None))
-    statement = _select_services(ServiceRow).where(*conditions)
-    if per_host:
-        return statement
-    earlier = _select_peers(asset_services.c.id).where(asset_services.c.id < _OWN.c.id, *conditions)
-    return statement.where(~earlier.where(~_HAS_OTHER_ADDRESS).offset(0).exists())
+    earlier = _select_peers(asset_services.c.id).where(asset_services.c.id < _OWN.c.id, *conditions).offset(0)
+    # A service can have many rows. If each named all the others, the result would grow quadratically.
+    limit = case((earlier.exists(), MAX_LISTED), else_=_NO_LIMIT) if all_hosts else MAX_LISTED
+    statement = _select_services(ServiceRow, limit).where(*conditions)
+    return statement if per_host else statement.where(~earlier.where(~_HAS_OTHER_ADDRESS).exists())
 
 
 async def list_urls(
@@ -367,18 +377,25 @@ async def list_urls(
 
 
 async def list_findings(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+    conn: Connection,
+    workspace_id: UUID,
+    filters: InventoryFilter,
+    page: PageRequest,
+    *,
+    all_hosts: bool = False,
 ) -> Page[FindingRow]:
     """List findings, including resolved ones unless `filters.status` excludes them."""
     filters = await resolve_filter(conn, workspace_id, filters)
     fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
-    statement = select_findings(workspace_id, filters)
+    statement = select_findings(workspace_id, filters, all_hosts=all_hosts)
     return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
 
 
-def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any]) -> Statement:
+def select_findings(
+    workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any], all_hosts: bool = False
+) -> Statement:
     """Select `columns`, or else those of `FindingRow`, of the matching findings joined with their assets."""
-    v = vulnerabilities.c
+    v, affected = vulnerabilities.c, affected_sql("vulnerabilities", all_hosts=all_hosts)
     statement = _select_with_asset(
         vulnerabilities,
         FindingRow,
@@ -387,7 +404,7 @@ def select_findings(workspace_id: UUID, filters: InventoryFilter, *columns: Colu
         reported_severity=v.severity,
         assignee=ASSIGNEE,
         is_overdue=is_overdue(vulnerabilities),
-        **{name: literal_column(sql) for name, sql in affected_sql("vulnerabilities").items()},
+        **{name: literal_column(sql) for name, sql in affected.items()},
     )
     conditions = _conditions(vulnerabilities, workspace_id, filters)
     conditions += facet_conditions(vulnerabilities, workspace_id, filters).values()
@@ -555,9 +572,13 @@ def _select_peers(column: ColumnElement[Any]) -> Statement:
     )
 
 
-def _select_services(row_type: type, **computed: ColumnElement[Any]) -> Statement:
-    others = _select_peers(assets.c.value).order_by(asset_services.c.id).limit(MAX_LISTED)
+def _select_services(
+    row_type: type, max_hosts: int | ColumnElement[Any] = MAX_LISTED, **computed: ColumnElement[Any]
+) -> Statement:
+    peers = _select_peers(assets.c.value)
+    others = peers.order_by(asset_services.c.id).limit(max_hosts)
     computed |= {"technologies": _technologies(), "other_hosts": func.array(others.scalar_subquery())}
+    computed["has_more_hosts"] = peers.offset(max_hosts).exists()
     computed["checked_at"] = _last_check()
     return _select_with_asset(asset_services, row_type, **computed).join(_OWN, true())
 

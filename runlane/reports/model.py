@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -161,7 +162,9 @@ async def _read_inventory(
         each for each in FindingStatus if each not in (FindingStatus.RESOLVED, FindingStatus.CLOSED)
     ]
     wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
-    findings = await _read_all(conn, workspace_id, wanted, queries.list_findings, "findings")
+    findings = await _read_all(
+        conn, workspace_id, wanted, partial(queries.list_findings, all_hosts=True), "findings"
+    )
     services, assets = await _read_hosts(conn, workspace_id, filters, findings)
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
     findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
@@ -237,7 +240,9 @@ async def _read_hosts(
             place.workspace_id == workspace_id, query.any_of(place.finding_id, [row.id for row in findings])
         )
         scope = replace(scope, asset_ids=set(await query.fetch_values(conn, hosts)))
-    services = await _read_all(conn, workspace_id, scope, queries.list_services, "services")
+    services = await _read_all(
+        conn, workspace_id, scope, partial(queries.list_services, all_hosts=True), "services"
+    )
     return services, await _read_all(conn, workspace_id, scope, queries.list_assets, "hosts")
 
 

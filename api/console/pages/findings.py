@@ -230,11 +230,9 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
     return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
 
 
-def _other_hosts(finding: Finding) -> list[Link | str]:
-    others = [
-        Link(host, with_query("/findings", host=host)) for host in finding.hosts if host != finding.host
-    ]
-    unlisted = finding.host_count - len(finding.hosts)
+def _link_hosts(hosts: list[str], total: int, omitted: str = "") -> list[Link | str]:
+    others = [Link(host, with_query("/findings", host=host)) for host in hosts if host != omitted]
+    unlisted = total - len(hosts)
     return [*others, *([f"and {unlisted:,} more"] if unlisted else [])]
 
 
@@ -248,8 +246,8 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         **describe_projects(
             await list_finding_projects(context.access.conn, context.access.workspace_id, finding.id)
         ),
-        "Also on": _other_hosts(finding),
-        "Affected addresses": [Link(each, with_query("/findings", host=each)) for each in finding.addresses],
+        "Also on": _link_hosts(finding.hosts, finding.host_count, finding.host),
+        "Affected addresses": _link_hosts(finding.addresses, finding.address_count),
         "Service": finding.service_id
         and Link(f"{finding.port}/{finding.protocol}", f"/inventory/services/{finding.service_id}"),
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),

@@ -57,7 +57,6 @@ from runlane.core.hosts import format_endpoint, parse_range
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory import counts, queries, surface
-from runlane.inventory.locations import MAX_LISTED
 from runlane.inventory.projects.service import list_host_projects
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
@@ -174,13 +173,14 @@ async def load_host_columns(
 def describe_service(service: Service) -> Lines:
     banner = None if service.product else omit_binary(service.banner)
     protocol = f"{service.scheme or service.service or ''} {service.status or ''}".strip()
-    details = (protocol, service.title or banner, _name_other_hosts(service.other_hosts))
+    details = (protocol, service.title or banner, _name_other_hosts(service))
     return Lines(_SERVICE.cell(service), " · ".join(filter(None, details)))
 
 
-def _name_other_hosts(hosts: Sequence[str]) -> str | None:
+def _name_other_hosts(service: Service) -> str | None:
+    hosts = service.other_hosts
     if hosts[1:]:
-        return f"also {len(hosts)}{'+' if len(hosts) == MAX_LISTED else ''} other hosts"
+        return f"also {len(hosts)}{'+' if service.has_more_hosts else ''} other hosts"
     return f"also {hosts[0]}" if hosts else None
 
 

@@ -67,6 +67,7 @@ _LISTS: Final = {
         (
             *SERVICE_COLUMNS, Column("ADDRESS", "address"), Column("STATUS", "status"),
             Column("BANNER", "banner"), Column("OTHER HOSTS", "other_hosts"),
+            Column("MORE HOSTS", "has_more_hosts"),
         ),
     ),
     "screenshot": _List(
@@ -88,9 +89,9 @@ FINDING_COLUMNS: Final = (
     Column("STATUS", "status"), Column("ASSIGNEE", "assignee"), Column("DUE", "due_on"), Column("ID", "id"),
 )  # fmt: skip
 _SERVICE_FIELDS: Final = (
-    "id", "host", "other_hosts", "address", "port", "protocol", "is_tls", "service", "product", "version",
-    "cpe", "banner", "url", "status", "final_url", "title", "server", "technologies", "favicon_sha256",
-    "body_sha256", "first_seen", "last_seen", "stale_at", "closed_at",
+    "id", "host", "other_hosts", "has_more_hosts", "address", "port", "protocol", "is_tls", "service",
+    "product", "version", "cpe", "banner", "url", "status", "final_url", "title", "server", "technologies",
+    "favicon_sha256", "body_sha256", "first_seen", "last_seen", "stale_at", "closed_at",
 )  # fmt: skip
 
 

@@ -238,6 +238,7 @@ async def test_lists_and_totals_have_a_service_once_and_a_site_per_name(estate: 
 
     [redis] = await list_services(port="6379")
     assert {redis["host"], *redis["other_hosts"]} == hosts
+    assert not redis["has_more_hosts"]
     assert {each["host"] for each in await list_services(port="80")} == hosts
     assert {each["host"] for each in await list_services(port="6379", per_host="true")} == hosts
     for host in estate.names:
@@ -266,6 +267,27 @@ async def test_report_has_a_shared_service_once(estate: Estate) -> None:
     assert {each["value"] for each in report["hosts"]} == {*hosts, "lab.test"}
     assert "2 services" in page
     assert page.count("Other hosts include") == 2
+
+
+async def test_lists_say_that_they_omit_hosts_and_reports_have_all(estate: Estate) -> None:
+    estate.names = {f"db{number}.lab.test": ["127.3.0.1"] for number in range(105)}
+    estate.servers = {"127.3.0.1": {REDIS}}
+    estate.protocols = {("127.3.0.1", 80): "redis"}
+    run_id = await estate.scan("lab.test")
+    get = estate.caller.http.get
+
+    [service] = (await get("/v1/services", params={"port": 6379})).json()["items"]
+    [finding] = await estate.findings()
+    assert (len(service["other_hosts"]), service["has_more_hosts"]) == (100, True)
+    assert (len(finding["hosts"]), finding["host_count"], finding["address_count"]) == (100, 105, 1)
+
+    for query in ({}, {"run": str(run_id)}):
+        report = (await get("/v1/report", params={"format": "json", **query})).json()
+        page = (await get("/v1/report", params={"format": "html", **query})).text
+        assert [{each["host"], *each["other_hosts"]} for each in report["services"]] == [{*estate.names}] * 2
+        assert not any(each["has_more_hosts"] for each in report["services"])
+        assert [each["hosts"] for each in report["findings"]] == [sorted(estate.names)]
+        assert all(text in page for text in ("on 105 hosts", "and 4 more", "and 5 more"))
 
 
 @pytest.mark.parametrize(

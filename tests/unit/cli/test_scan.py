@@ -102,6 +102,7 @@ def test_location_names_addresses_and_other_hosts(
         "hosts": hosts,
         "host_count": count,
         "addresses": addresses,
+        "address_count": len(addresses),
     }
 
     assert _describe_location(row, {"scanned"}) == expected
