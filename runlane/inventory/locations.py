@@ -28,7 +28,6 @@ from runlane.scanning.tools.records import RecordSeverity
 
 MAX_LISTED: Final = 100
 """The hosts or addresses that a finding or service names, unless it is read with `all_hosts`."""
-"""Hosts and addresses that a finding lists."""
 
 ANY_NAME: Final = r"'\x'::bytea"
 """SQL for the `site` of a location whose weakness does not depend on the host's name."""

@@ -290,6 +290,21 @@ async def test_lists_say_that_they_omit_hosts_and_reports_have_all(estate: Estat
         assert all(text in page for text in ("on 105 hosts", "and 4 more", "and 5 more"))
 
 
+async def test_lists_count_the_addresses_that_they_omit_and_reports_have_all(estate: Estate) -> None:
+    addresses = [f"127.3.0.{number}" for number in range(1, 107)]
+    estate.names = {f"www{number}.lab.test": [addresses[0], addresses[number]] for number in range(1, 106)}
+    estate.servers = {address: {ENV} for address in addresses}
+    await estate.scan("lab.test")
+
+    [finding] = await estate.findings()
+    report = (await estate.caller.http.get("/v1/report", params={"format": "json"})).json()
+    page = (await estate.caller.http.get("/v1/report", params={"format": "html"})).text
+
+    assert (finding["addresses"], finding["address_count"]) == (addresses[:100], 106)
+    assert [each["addresses"] for each in report["findings"]] == [addresses]
+    assert "and 6 more" in page
+
+
 @pytest.mark.parametrize(
     ("before", "after", "total"), [("1", "2", 1), ("2", "1", 2)], ids=["joins", "leaves"]
 )
