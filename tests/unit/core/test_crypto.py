@@ -33,12 +33,16 @@ def test_encryption_is_randomized_and_hides_the_plaintext() -> None:
     assert "old" not in repr(ring)
 
 
+def flip_last_bit(data: bytes) -> bytes:
+    return data[:-1] + bytes([data[-1] ^ 1])
+
+
 @pytest.mark.parametrize(
     ("tamper", "context"),
     [
         (lambda it: it, "elsewhere"),
-        (lambda it: EncryptedValue(it.key_id, it.nonce, it.ciphertext[:-1] + b"x"), "here"),
-        (lambda it: EncryptedValue(it.key_id, b"x" * 12, it.ciphertext), "here"),
+        (lambda it: EncryptedValue(it.key_id, it.nonce, flip_last_bit(it.ciphertext)), "here"),
+        (lambda it: EncryptedValue(it.key_id, flip_last_bit(it.nonce), it.ciphertext), "here"),
     ],
 )
 def test_moved_or_modified_ciphertext_is_rejected(tamper: object, context: str) -> None:
